@@ -41,12 +41,13 @@ from supervisor.adapters.leadership import current_holder
 from supervisor.adapters.readers.rundir import Observer
 from supervisor.cli._common import root_option
 from supervisor.cli._terminal import Terminal
+from supervisor.cli.condition_lines import ConditionLines
 from supervisor.cli.delivery import Delivery
 from supervisor.cli.log_merge import _ProgramOutput
 from supervisor.cli.sparkline import read_trend
-from supervisor.cli.tables import problem_lines, progress_line
+from supervisor.cli.tables import progress_line
 from supervisor.core.alerting.variables import lost_alerts
-from supervisor.core.messages._checks import lasting, resume_lines
+from supervisor.core.messages._checks import resume_lines
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model._goodput import seconds_lost, steps_recorded
@@ -207,6 +208,7 @@ class _Follower:
         self._progress = ""
         self._in_traceback = False
         self._said: set[str] = set()
+        self._conditions = ConditionLines()
         self._resumes: dict[tuple[int, int], str] = {}
         self._queue_at = time.monotonic() + _QUEUE_S[0]
         self._supervised_at = time.monotonic()
@@ -370,7 +372,7 @@ class _Follower:
                 self._delivery.poll(self._history.at[0], closed=self._terminal.closed and owns)
             self._terminal.write(sys.stderr, "".join(written.stderr))
             news = [*written.notes, *news]
-        for line in news:
+        for line in self._conditions.after(news):
             self._terminal.say(line)
         if self._output is not None:
             self._terminal.draw(self._progress or self._output.unfinished(), whole=bool(self._progress))
@@ -403,8 +405,7 @@ class _Follower:
             self.node.leave_if_finished(reading.observation)
         if slurm and waiting:
             self._say_once(situation(view, spoken()))
-        for problem in problem_lines({**_facts(view), "resume_problem": None, "warning": None}, spoken()):
-            self._say_once(problem)
+        self._conditions.note(view)
         self._progress = (
             "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)
         )
@@ -484,7 +485,7 @@ class _Follower:
         view = view_of(read(self._run, now, time.monotonic(), slurm=None), now, supervised=self._supervises)
         if self._output is not None and not self._config.job.command and (trained := self._trained(view)):
             self._terminal.output([trained + "\n"])
-        faults = view.time.faults
+        faults = view.time.all_faults
         code = "follow.lost_at_least" if any(item.repeated_s is None for item in faults) else "follow.lost"
         figures = [
             progress_line(_facts(view), lang) if view.step else "",
@@ -506,7 +507,7 @@ class _Follower:
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
             "   ".join(localize(item) for item in figures if item),
-            lasting(view.history),
+            *self._conditions.at_end(view),
             Message("view.next", text=advice or details),
         ):
             if line:

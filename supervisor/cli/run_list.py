@@ -21,14 +21,13 @@ from supervisor.cli.tables import (
     alert_notes,
     checkpoint_of,
     lines_of,
-    problem_lines,
     request_lines,
     show,
     step_of,
     watcher,
 )
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.view.labels import ORDER, headline
+from supervisor.view.labels import ORDER, beside_reason, headline, needs_attention
 
 _REASON_BYTES = 2000
 _INDENT = 4
@@ -138,7 +137,7 @@ def _in_order(rows: Sequence[Facts]) -> list[Facts]:
 
 def _open(row: Facts) -> bool:
     """Whether somebody should read why."""
-    trouble = any(map(row.get, ("trouble", "disk_problem", "save_problem", "queue_problem")))
+    trouble = row.get("trouble") or (needs_attention(row) and not RunState(row["state"]).final)
     return bool(trouble) or row["state"] in {"failed", "unknown", "recovering"}
 
 
@@ -166,7 +165,7 @@ def _why(row: Facts, lang: str, *, known: bool = False) -> str:
     dull = dull and row.get("reason_code") != "request.cancelled_after_failure"
     said = [
         "" if dull else str(row["reason"]),
-        *problem_lines(row, lang),
+        *(item["reason"] for item in beside_reason(row) if item["severity"] != "note"),
         *request_lines(row, lang),
         *alert_notes(alerts, lang),
     ]

@@ -20,16 +20,23 @@ from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
 from supervisor.core.messages import snapshots
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.events import _skipped_samples, user
+from supervisor.core.messages.events import user
 from supervisor.core.messages.snapshots import _restart_kind
 from supervisor.core.messages.translation import translate
 from supervisor.core.messages.truncate import duration, one_line
-from supervisor.view.labels import alert_summary, command_name, headline, number_ranges, signals_line
+from supervisor.view.labels import (
+    alert_summary,
+    beside_reason,
+    command_name,
+    headline,
+    number_ranges,
+    signals_line,
+)
 
 Facts = Mapping[str, Any]
 _FEW_RANKS = 16
 _LINE_BYTES = 2000
-_OVER = frozenset({"completed", "failed", "paused", "cancelled"})
+_STYLES = {"critical": "bold red", "warning": "red", "info": "yellow", "note": "yellow"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,18 +81,9 @@ def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None
     parts.append(Text(progress_line(facts, lang)))
     parts += map(Text, _custom_script_lines(facts, lang))
     parts += map(Text, _snapshot_lines(facts, lang))
-    parts += [Text(line, style="yellow") for line in _snapshot_problems(facts, lang)]
-    parts += [Text(line, style="red") for line in problem_lines(facts, lang)]
+    parts += condition_lines(facts, localize(advice, lang))
     parts += [Text(line, style="yellow") for line in request_lines(facts, lang)]
     parts += _trend(trend, lang)
-    if not facts["watched"] and facts["state"] not in _OVER:
-        parts.append(Text(text("view.unmanaged", lang), style="yellow"))
-    if facts["observe_only"]:
-        parts.append(Text(text("view.observed", lang), style="yellow"))
-    for problem in facts["journal_problems"]:
-        parts.append(Text(text("view.damaged", lang, what=problem), style="yellow"))
-    if unknown := ", ".join(facts["unknown_settings"]):
-        parts.append(Text(text("view.unknown_settings", lang, keys=unknown), style="yellow"))
     for copy in facts["copies"]:
         parts.append(Text(_copy_line(copy, lang), style="yellow" if copy["trouble"] else ""))
     alerts = facts["alerts"]
@@ -156,36 +154,14 @@ def _snapshot_lines(facts: Facts, lang: str) -> list[str]:
     return lines
 
 
-def _snapshot_problems(facts: Facts, lang: str) -> list[str]:
-    """Nodes whose snapshots are off or not replicated."""
-    found = (facts.get("snapshots") or {}).get("problems", ())
-    return [
-        localize(snapshots.degradation(item["mode"], item["nodes"], item["reason"]), lang) for item in found
-    ]
-
-
-def problem_lines(facts: Facts, lang: str) -> list[str]:
-    """A full disk, failing checkpoint saves, runaway output, missing nodes and a Slurm outage."""
-    size = [text("shapes.size", lang, reduced=facts["reduced"]["reason"])] if facts.get("reduced") else []
-    disk = [text("disk.status", lang, problem=facts["disk_problem"])] if facts.get("disk_problem") else []
-    flood = (
-        [because(text("output.title", lang), facts["output_problem"])] if facts.get("output_problem") else []
-    )
-    saves = [text("view.save_problem", lang, why=facts["save_problem"])] if facts.get("save_problem") else []
-    saves += [facts["finding"]] if (facts.get("finding") or "") not in (facts.get("reason") or "") else []
-    saves += [facts[key] for key in ("resume_problem", "warning") if facts.get(key)]
-    if skipped := _skipped_samples(facts.get("skipped_samples", ())):
-        saves.append(one_line(localize(skipped, lang)))
-    return disk + saves + [localize(line, lang) for line in flood] + size + queue_lines(facts, lang)
-
-
-def queue_lines(facts: Facts, lang: str) -> list[str]:
-    """That the supervisor cannot ask the queue, since when, why, and what that holds up."""
-    found = facts.get("queue_problem")
-    if not found:
-        return []
-    reason = translate(found["reason"], lang)
-    return [text("view.queue_silent", lang, at=_moment(found["since"]), why=reason)]
+def condition_lines(facts: Facts, known: str = "") -> list[Text]:
+    """Each condition, and below it its advice unless that is the `known` one."""
+    lines = []
+    for item in beside_reason(facts):
+        lines.append(Text(one_line(item["reason"], _LINE_BYTES), style=_STYLES[item["severity"]]))
+        if item["advice"] and not (known and known in item["advice"]):
+            lines.append(Text("  " + one_line(item["advice"], _LINE_BYTES - 2), style="dim"))
+    return lines
 
 
 def request_lines(facts: Facts, lang: str) -> list[str]:

@@ -8,7 +8,6 @@ import hmac
 import secrets
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
-from http.cookies import CookieError, SimpleCookie
 
 from contract import files, privacy
 from contract.layout import Root
@@ -80,12 +79,9 @@ class Door:
         return f"{self._name}={self._value}; HttpOnly; SameSite=Lax; Max-Age=2592000"
 
     def opens(self, cookies: str) -> bool:
-        """Whether a request with this header is answered."""
-        try:
-            found = SimpleCookie(cookies).get(self._name)
-        except CookieError:
-            return False
-        return found is not None and _same(found.value, self._value)
+        """Whether a request with this header is answered. Other pages of the host may have set any cookies."""
+        pairs = (cookie.strip().partition("=") for cookie in cookies.split(";"))
+        return any(name == self._name and _same(value, self._value) for name, _, value in pairs)
 
 
 def _same(one: str, other: str) -> bool:

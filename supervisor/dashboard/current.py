@@ -9,17 +9,20 @@ from contract.journaling.history import Failure
 from contract.language import LANGUAGES
 from contract.messages import Message, text
 from contract.states import RunState
+from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.stall import stall_evidence
+from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.actions import SetState, Tell, Wait
 from supervisor.core.model.metrics_window import CurveLook
 from supervisor.core.model.signals import has_signal
-from supervisor.dashboard.history import _verbatim, clean
+from supervisor.dashboard.history import _verbatim, both, clean
 from supervisor.dashboard.labels import Pair, said
 from supervisor.view.labels import UNSAVED, signals_line
 from supervisor.view.run_view import RunView
-from supervisor.view.summary import next_line, recommendation
+from supervisor.view.summary import next_line, no_action, recommendation
 
 _LINES, _OUTPUT_LINES = 3, 8
+_OPTIONS = r"(?: --skip-batch| --set (?:'[^']*'|[^\s;]+))*"
 # What a reader should do. A state alone does not say it: a run that trains may be slow.
 _GROUP_OF: Mapping[RunState, str] = {
     RunState.FAILED: "needs",
@@ -39,8 +42,7 @@ def _group(view: RunView) -> str:
         return _GROUP_OF[view.state]
     if view.verdict.failed or view.disk_problem:
         return "bad"
-    watch = view.trouble or view.save_problem or view.queue_problem or view.reduced
-    return "watch" if watch else _GROUP_OF[view.state]
+    return "watch" if view.trouble or view.needs_attention else _GROUP_OF[view.state]
 
 
 def list_row(view: RunView) -> dict[str, Any]:
@@ -53,9 +55,12 @@ def list_row(view: RunView) -> dict[str, Any]:
         "group": _group(view),
         "since": None if since is None else float(math.floor(since)),
         "verdict": UNSAVED if unsaved else verdict,
-        "reason": _both(
-            view, Message("view.save_problem", why=view.save_problem) if unsaved else view.reason
-        ),
+        "reason": both(view, view.reason),
+        "conditions": [
+            [item.severity, both(view, item.reason), both(view, item.advice)]
+            for item in view.conditions
+            if item.reason not in view.reason
+        ],
         "step": view.step,
         "target": view.target_step,
         "left_s": None if left is None else _number(float(f"{left:.3g}")),
@@ -74,11 +79,14 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
     history, curve = view.history, view.observation.curve
     wait = min((action.until for action in view.actions if isinstance(action, Wait)), default=math.inf)
     notes = zip(*(_notes(view, lang) for lang in LANGUAGES), strict=True)
+    advice = recommendation(view, "ciuic")
+    resume = view.state.final and re.search(rf"ciuic resume {re.escape(view.run)}{_OPTIONS}", advice)
     return list_row(view) | {
         "run": view.run,
         "evidence": _evidence(view, digest),
         "output": _output(view),
-        "next": _next(view),
+        "next": _next(view, advice),
+        "command": resume[0] if resume else f"ciuic explain {view.run}",
         "next_at": None if math.isinf(wait) or view.state.final else round(wait, 1),
         "notes": [[clean(note) for note in pair] for pair in notes],
         "effective": view.ettr,
@@ -104,19 +112,18 @@ def _latest_failure(view: RunView) -> Failure | None:
 def _output(view: RunView) -> list[str]:
     """The program's last lines before that failure."""
     latest = _latest_failure(view)
-    return [_verbatim(line) for line in latest.verdict.lines[-_OUTPUT_LINES:]] if latest else []
+    return [_verbatim(line) for line in _telling(latest.verdict.lines)[-_OUTPUT_LINES:]] if latest else []
 
 
 def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
-    """The latest failure of a run that has not recovered, with its debug dump and log lines."""
+    """The latest failure of a run that has not recovered, with its debug dump."""
     history, observation = view.history, view.observation
     found: list[Pair] = []
     if latest := _latest_failure(view):
         if view.verdict.trains and not view.state.final:  # otherwise the header states the failure
-            found.append(_both(view, latest.verdict.reason))
+            found.append(both(view, latest.verdict.reason))
         rows = zip(*(item.splitlines() for item in digest or ()), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]
-        found += [[clean(line)] * 2 for line in latest.verdict.lines[-_LINES:]]
     elif view.stall and (stacks := stall_evidence(history)):
         rows = zip(*(stacks.digest.get(lang, "").splitlines() for lang in ("en", "zh")), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]
@@ -126,55 +133,31 @@ def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
         if live:
             found.append(said("page-live", count=len(live), idle=max(1, math.ceil(max(live)))))
     if view.config and view.config.job.command and view.signals and not view.state.final:
-        found.append(_both(view, signals_line(view.signals, saves=observation.checkpoint is not None)))
+        found.append(both(view, signals_line(view.signals, saves=observation.checkpoint is not None)))
     if not view.state.final:  # log lines that differ only in numbers are shown once
         lines = {re.sub(r"\d+", "0", line.text): line.text for line in observation.logs if not line.remark}
-        found += [[clean(line)] * 2 for line in list(lines.values())[-_LINES:]]
+        found += [[one_line(line)] * 2 for line in list(lines.values())[-_LINES:]]
     return found
 
 
-def _next(view: RunView) -> Pair:
+def _next(view: RunView, advice: str) -> Pair:
     actions = [action for action in view.actions if not isinstance(action, Tell | SetState)]
     if actions and not view.state.final:
         return [clean(next_line(view, actions, lang)) for lang in LANGUAGES]
     unresolved = view.state is RunState.UNKNOWN or (view.trouble is not None and not view.verdict.told)
-    advice = recommendation(view, "ciuic") or Message(
-        "dashboard.see-explain" if unresolved else "view.nothing"
-    )
+    advice = advice or (Message("dashboard.see-explain") if unresolved else no_action(view))
     return [view.translate(advice, lang) for lang in LANGUAGES]
 
 
-def _problems(view: RunView, lang: str) -> Iterator[str]:
-    if view.disk_problem:
-        yield text("disk.status", lang, problem=view.disk_problem)
-    yield from (view.translate(line, lang) for line in (view.output_problem, view._finding) if line)  # noqa: SLF001
-    yield from (view.translate(problem, lang) for problem in view.snapshot_problems)
-    if view.reduced:
-        yield text("shapes.size", lang, reduced=view.translate(view.reduced["reason"], lang))
-    if view.queue_problem:
-        yield text("dashboard.page-queue", lang, why=view.translate(view.queue_problem[1], lang))
-
-
 def _notes(view: RunView, lang: str) -> Iterator[str]:
-    history, config = view.history, view.config
-    if config and config.supervisor.observe_only:
-        yield text("view.observed", lang)
-    if config and not config.metadata.watched and not view.state.final:
-        yield text("view.unmanaged", lang)
-    if config and config.passed_over:
-        yield text("view.unknown_settings", lang, keys=", ".join(config.passed_over))
+    """About the page and the alerts, not the run."""
+    history = view.history
     if view.read_error and view.state.final:  # otherwise it is the reason
         yield text("dashboard.page-unreadable", lang, error=view.read_error)
-    yield from _problems(view, lang)
     if history.alerts_failed and not history.alerts_sent and not view.alerts_off:
         yield text("dashboard.page-untold", lang, count=history.alerts_failed, run=view.run)
     if history.acknowledged:
         yield text("dashboard.page-acknowledged", lang, by=history.acknowledged.by)
-    yield from (text("view.damaged", lang, what=problem) for problem in history.damaged)
-
-
-def _both(view: RunView, message: str) -> Pair:
-    return [clean(view.translate(message, lang)) for lang in LANGUAGES]
 
 
 def _pace(curve: CurveLook | None) -> list[float] | None:

@@ -12,31 +12,29 @@ from contract.journaling._happened import fault_time
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.language import LANGUAGES
 from contract.masking import mask, strip_escapes
-from contract.messages import localize
 from contract.states import Phase
+from supervisor.core.detect.causes import _telling
 from supervisor.core.messages.failures import sentence
-from supervisor.core.messages.snapshots import resumed
 from supervisor.core.messages.translation import chinese, failures_of
 from supervisor.core.messages.truncate import cut, one_line
-from supervisor.core.model._goodput import LostTime, failed_starts, seconds_lost
-from supervisor.core.model.status import failed_step
+from supervisor.core.model._goodput import failed_starts
 from supervisor.dashboard.labels import Pair
-from supervisor.report.facts import attempt_facts, of_kind, suspensions
+from supervisor.report.facts import attempt_facts, of_kind, stalls, suspensions
 from supervisor.report.timeline import stretches, visible
+from supervisor.view.incidents import incidents
+from supervisor.view.run_view import RunView
 from supervisor.view.timeline import story
 
 _STRETCHES, _INCIDENTS, _CHANGES, _SENTENCES, _SAVED = 400, 60, 40, 40, 200
 _TOLD = 1600  # events of which those sentences are made: checkpoints are many, and one sentence together
-_LINES, _LINE_BYTES = 8, 300
+_LINES, _LINE_BYTES, _SENTENCE_BYTES = 8, 300, 4000
 
 
-def past(
-    history: History, events: Sequence[ev.Event], lost: LostTime, *, reported: bool = True
-) -> dict[str, Any]:
-    """`events`: the newest of the journal. `reported`: whether the training script reports its progress."""
+def past(view: RunView, events: Sequence[ev.Event]) -> dict[str, Any]:
+    """`events`: the newest of the journal."""
+    history = view.history
     return {
-        "life": _life(history, events, reported=reported),
-        "incidents": _incidents(history, lost),
+        "life": _life(history, events, reported=view.reports_progress),
         "notices": _notices(history),
         "checkpoints": {
             str(body.step) if body.step_known else f"at {at}": [at, body.attempt, body.generation]
@@ -44,19 +42,12 @@ def past(
         },
         "changed": _changed(events),
         "story": _story(events),
-        "time": {
-            "effective": None if lost.ratio is None else round(lost.ratio, 4),
-            "lost_s": None if lost.lost_s is None else round(lost.lost_s, 1),
-            "faults": len(failed_starts(history)),
-            "jobs": len(history.attempts),
-            "starts": sum(len(attempt.generations) for attempt in history.attempts),
-        },
     }
 
 
 def clean(line: str) -> str:
-    """A sentence or a line of a log as plain text, and not endless."""
-    return one_line(line, _LINE_BYTES)
+    """A sentence as plain text, and not endless."""
+    return one_line(line, _SENTENCE_BYTES)
 
 
 def _verbatim(line: str) -> str:
@@ -85,6 +76,10 @@ def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> di
             for phase, start, stop, name in stretches(facts, end, reported=reported)
             if stop > start
         ]
+    work += [
+        (f"{it['attempt']} {it['started_at']}", ["stalled", it["started_at"], it["ended_at"]])
+        for it in stalls(history)
+    ]
     length = events[-1].time - history.created_at if events else 0.0
     return {
         "begin": history.created_at or None,
@@ -106,44 +101,30 @@ def _open(at: float) -> float | None:
     return None if math.isinf(at) else at
 
 
-def _incidents(history: History, lost: LostTime) -> dict[str, Any]:
-    costs = {(cost.fault.failed_attempt, cost.fault.failed_generation): cost for cost in lost.faults}
+def incident_rows(view: RunView) -> dict[str, Any]:
+    """The run's incidents, with their suspects and evidence."""
     found = {}
-    for attempt, item in failed_starts(history)[-_INCIDENTS:]:
-        failure = item.failure
-        if failure is None:
-            continue
-        cost = costs.get((attempt.number, item.number))
-        suspects, phase = item.accused
-        found[_name(attempt, item)] = {
-            "at": fault_time(item),
-            "verdict": failure.verdict,
-            "cause": failure.cause,
-            "step": failed_step(history, failure),
-            "reason": [clean(failure.reason), clean(sentence(failure, "zh"))],
+    for record in incidents(view, _INCIDENTS):
+        item = view.history.generation(*record["failed"])
+        assert item is not None
+        assert item.failure is not None
+        (suspects, phase), evidence = item.accused, item.evidence
+        found["{}.{}".format(*record["failed"])] = {
+            **record,
+            "reason": both(view, record["reason"]),
+            "recovery": record["recovery"] and both(view, record["recovery"]),
             "suspects": list(suspects[:_LINES]),
-            "nodes": list(failure.nodes[:_LINES]),
+            "nodes": list(item.failure.nodes[:_LINES]),
             "phase": phase if phase not in {"", Phase.UNKNOWN.word} else None,
-            "detect_s": round(failure.detected_s, 2),
-            "restart_s": round(cost.restart_s, 2) if cost else None,
-            "repeated": cost.repeated_steps if cost else None,
-            "lost_s": round(seconds_lost(cost), 1) if cost else None,
-            "lost_known": cost is not None and cost.repeated_s is not None,
-            "resumed": _resumed(history, cost.fault) if cost else None,
-            "digest": [item.evidence.digest.get(lang, "") for lang in ("en", "zh")]
-            if item.evidence
-            else None,
-            "evidence": item.evidence.path if item.evidence else None,
-            "lines": [_verbatim(line) for line in failure.lines[-_LINES:]],
+            "digest": evidence and [evidence.digest.get(lang, "") for lang in LANGUAGES],
+            "evidence": evidence and evidence.path,
+            "lines": [_verbatim(line) for line in _telling(item.failure.lines)[-_LINES:]],
         }
     return found
 
 
-def _resumed(history: History, fault: ev.Recovered) -> Pair | None:
-    """Where the generation that recovered got its state from."""
-    item = history.generation(fault.attempt, fault.generation)
-    said = resumed(item.resume_step, item.tier, item.fallback, item.restored_from) if item else ""
-    return [clean(localize(said, lang)) for lang in LANGUAGES] if said else None
+def both(view: RunView, message: str) -> Pair:
+    return [clean(view.translate(message, lang)) for lang in LANGUAGES]
 
 
 def _notices(history: History) -> dict[str, Any]:
@@ -152,6 +133,7 @@ def _notices(history: History) -> dict[str, Any]:
         cause: {
             "at": notice.at,
             "over_at": notice.over_at,
+            "lasts": notice.over is None and not history.state.final,
             "verdict": notice.seen.verdict,
             "step": notice.seen.step if notice.seen.step >= 0 else None,
             "reason": [clean(notice.seen.reason), clean(sentence(notice.seen, "zh"))],

@@ -3,6 +3,7 @@
 A healthy run of 16,384 ranks is `g,16384;`: equal neighbours are told once, so that what is sent grows with what is odd.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import groupby
@@ -11,7 +12,7 @@ from typing import Any
 from contract.config import RunConfig
 from contract.layout import by_number
 from contract.protocol.heartbeat import WorkerBeat
-from contract.states import Phase, Source
+from contract.states import Phase, Source, VerdictKind
 from supervisor.core.detect.timeouts import Limit, limit_for, patient_limit
 from supervisor.core.model._context import launched, silent_limit_s
 from supervisor.core.model.observation import NodeSeen, Observation
@@ -37,7 +38,7 @@ def rank_map(observation: Observation, verdict: Verdict, config: RunConfig) -> d
         return {"nodes": list(nodes), "size": size}
     ahead = max(worker.step for _, worker in observation.workers)
     letters = _letters(found, observation, verdict, config)
-    limit = _limits(observation, config)
+    limit = _limits(observation, verdict, config)
     numbers = [_number(item, place, letters[place]) for place, item in enumerate(found)]
     return {
         **({} if numbers == list(range(len(found))) else {"numbers": numbers}),
@@ -120,7 +121,7 @@ def _letters(
     ahead = max(worker.step for _, worker in observation.workers)
     suspects = frozenset(verdict.suspects if verdict.failed or verdict.told else ())
     silent_s = silent_limit_s(config, observation.lag_s)
-    limit = _limits(observation, config)
+    limit = _limits(observation, verdict, config)
     missing = VACANT if launched(observation) else UNHEARD
     letters = []
     for item in found:
@@ -145,8 +146,10 @@ def _letters(
     return letters
 
 
-def _limits(observation: Observation, config: RunConfig) -> Callable[[WorkerBeat], float]:
-    """For how long (s) this worker's counter may stand still."""
+def _limits(observation: Observation, verdict: Verdict, config: RunConfig) -> Callable[[WorkerBeat], float]:
+    """For how long (s) this worker's counter may stand still. In a stall, no longer than the verdict's limit."""
+    stands = verdict.kind in {VerdictKind.STALLED, VerdictKind.HUNG}
+    most = float(verdict.limits.get("limit_s", math.inf)) if stands else math.inf
 
     @cache
     def of_phase(phase: Phase, began: bool) -> Limit:
@@ -156,8 +159,10 @@ def _limits(observation: Observation, config: RunConfig) -> Callable[[WorkerBeat
 
     def of_worker(worker: WorkerBeat) -> float:
         if worker.source is Source.PROGRAM:
-            return of_phase(worker.phase, worker.step > resumed).seconds
-        return patient_limit(worker, config.monitor, first_step_done=has_stepped(worker, resumed)).seconds
+            return min(most, of_phase(worker.phase, worker.step > resumed).seconds)
+        return min(
+            most, patient_limit(worker, config.monitor, first_step_done=has_stepped(worker, resumed)).seconds
+        )
 
     return of_worker
 

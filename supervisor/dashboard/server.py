@@ -16,7 +16,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from typing import Any
-from urllib.parse import SplitResult, parse_qs, urlsplit
+from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit
 
 from supervisor.dashboard.auth import Door, Place
 from supervisor.dashboard.channel import Channel
@@ -111,7 +111,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         asked = urlsplit(self.path)
-        query = {name: values[-1] for name, values in parse_qs(asked.query, max_num_fields=8).items()}
+        query = dict(parse_qsl(asked.query.replace("+", "%2B"), max_num_fields=8))  # a token may have a plus
         if "token" in query:
             self._let_in(query)
         elif not self.server.door.opens(self.headers.get("Cookie", "")):
@@ -129,7 +129,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _let_in(self, query: Mapping[str, str]) -> None:
         if cookie := self.server.door.cookie_for(query["token"]):
-            self._send(HTTPStatus.SEE_OTHER, b"", {"Location": "./", "Set-Cookie": cookie})
+            place = f"./?{urlencode({'lang': query['lang']})}" if "lang" in query else "./"
+            self._send(HTTPStatus.SEE_OTHER, b"", {"Location": place, "Set-Cookie": cookie})
         else:
             self._deny()
 

@@ -12,7 +12,7 @@ from contract.layout import RunDir
 from contract.states import RunState
 from supervisor.dashboard.current import header, list_row
 from supervisor.dashboard.curves import GrowingCurves
-from supervisor.dashboard.history import past
+from supervisor.dashboard.history import incident_rows, past
 from supervisor.dashboard.ranks import rank_map
 from supervisor.dashboard.stacks import Stacks
 from supervisor.report.curves import Curves, Point
@@ -48,6 +48,7 @@ class RunPicture:
         self._events: list[ev.Event] = []
         self._past_of: tuple[History, RunState, int | None, bool, int] | None = None
         self._past: dict[str, Any] = {}
+        self._incidents: dict[str, Any] = {}
 
     @property
     def unfinished(self) -> bool:
@@ -61,20 +62,19 @@ class RunPicture:
             OSError: a file of the run cannot be read.
         """
         view = build_view(seen)
-        history, shown, lost_s = view.history, seen.shown, view.time.lost_s
+        history, shown = view.history, seen.shown
         source = (seen.history, view.state, view.failures, view.reports_progress, len(view.unrecorded))
-        if source != self._past_of:
+        if changed := source != self._past_of:
             self._read_journal()
-            self._past = past(
-                history, [*self._events, *view.unrecorded], view.time, reported=view.reports_progress
-            )
+            self._past = past(view, [*self._events, *view.unrecorded])
             self._past_of = source
-        newest = [item["digest"] for item in self._past["incidents"].values()][-1:]
+        if changed or history.open_failure:  # its cost grows
+            self._incidents = incident_rows(view)
+        newest = [item["digest"] for item in self._incidents.values()][-1:]
         picture = {
             "head": header(view, newest[0] if newest else None),
             **self._past,
-            "time": self._past["time"]
-            | {"effective": view.ettr, "lost_s": lost_s and round(lost_s, 1), "faults": view.failures},
+            "incidents": self._incidents,
             "stacks": self._stacks.look(history),
             "curves": _curves(self._curves.look(history), self._curves.behind, history),
         }

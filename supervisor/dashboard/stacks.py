@@ -2,10 +2,12 @@
 
 from typing import Any
 
+from contract.journaling._events import EvidenceKept
 from contract.journaling.history import History
 from contract.layout import RunDir, by_number
 from contract.protocol.evidence import evidence_nodes, readable_evidence
 from supervisor.core.detect.stacks import Group, groups
+from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.model._snapshots import newest_first
 from supervisor.view.labels import number_ranges
 
@@ -13,28 +15,29 @@ _NODES, _GROUPS = 256, 24
 
 
 class Stacks:
-    """Keeps what it read until there is a newer failure."""
+    """Keeps what it read until there is a newer failure or a stall."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
-        self._of: tuple[int, int, int] = (0, 0, 0)
+        self._of: EvidenceKept | None = None
         self._found: dict[str, Any] | None = None
 
     def look(self, history: History) -> dict[str, Any] | None:
         """The groups, the odd ones first; None while no evidence was kept."""
-        kept = ((*at, len(item.evidence.nodes)) for at, item in newest_first(history) if item.evidence)
-        if (of := next(kept, None)) is None:
+        of_failures = (item.evidence for _, item in newest_first(history) if item.evidence)
+        if (of := stall_evidence(history) if history.open_stall else next(of_failures, None)) is None:
             return None
         if of != self._of:
-            self._found, self._of = self._read(*of[:2]), of
+            self._found, self._of = self._read(of), of
         return self._found
 
-    def _read(self, attempt: int, generation: int) -> dict[str, Any]:
-        place = self._run.attempt(attempt).evidence(generation)
+    def _read(self, of: EvidenceKept) -> dict[str, Any]:
+        place = self._run.attempt(of.attempt).evidence(of.generation) / of.order
         nodes = readable_evidence(place, sorted(evidence_nodes(place), key=by_number)[:_NODES])
         workers = [worker for node in nodes for worker in node.workers if worker.os_state]
         return {
-            "of": f"{attempt}.{generation}",
+            "of": f"{of.attempt}.{of.generation}",
+            "stall": bool(of.order),
             "groups": [_row(group) for group in reversed(groups(workers))][:_GROUPS],
         }
 

@@ -1,8 +1,10 @@
 """Charts as inline SVG without a script. Labels are HTML beside it, so that they stay legible at every width."""
 
 import math
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any
 
 from supervisor.report.html import Markup, el, join
@@ -75,7 +77,10 @@ def line_chart(
     if not lines:
         return Markup("")
     up = _vertical(lines, zero=zero)
-    drawn = [_resumed(resumes, across), *(_curve(line, across, up) for line in lines)]
+    drawn = [
+        _resumed(resumes, across),
+        *(_curve(part, across, up) for line in lines for part in _parts(line, resumes)),
+    ]
     drawn.append(_path("".join(f"M{across.at(step)} 0v6" for step in broken), "bad-mark"))
     legend = join(*(el("span", line.label, class_=f"key {line.style}") for line in lines if line.label))
     labels = [(up.at(tick), number(tick)) for tick in up.ticks(4)]
@@ -155,6 +160,18 @@ def _vertical(lines: Sequence[Line], *, zero: bool) -> Scale:
         return Scale(low=low, high=high, size=HEIGHT, log=True)
     room = (high - low) * 0.04 or abs(high) * 0.1 or 1.0
     return Scale(low=0.0 if zero and low >= 0 else low - room, high=high + room, size=HEIGHT)
+
+
+def _parts(line: Line, resumes: Sequence[int]) -> list[Line]:
+    """The repeated steps of each resume are a curve of their own."""
+    if line.style != "again":
+        return [line]
+    steps = line.series["step"]
+    cuts = sorted({0, len(steps), *(bisect_right(steps, step) for step in resumes)})
+    return [
+        replace(line, series={name: values[start:stop] for name, values in line.series.items()})
+        for start, stop in pairwise(cuts)
+    ]
 
 
 def _curve(line: Line, across: Scale, up: Scale) -> Markup:

@@ -9,6 +9,8 @@ from contract.journaling import _events as ev
 from contract.journaling._events import Finding
 from contract.journaling._happened import fault_time, time_of
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from contract.messages import join
+from supervisor.core.messages._checks import resume_lines
 from supervisor.core.model._goodput import FaultCost, failed_starts, seconds_lost
 from supervisor.core.model.status import failed_step
 from supervisor.report.curves import Curves, Point
@@ -24,8 +26,9 @@ from supervisor.report.outputs import (
     RecoveredFault,
     ReportOutput,
     Series,
-    Suspension,
+    Span,
 )
+from supervisor.view.incidents import incidents
 from supervisor.view.run_view import RunView
 from supervisor.view.status import alerts, summary
 
@@ -50,6 +53,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
         "effective_time": _effective(view),
         "lost_time": _by_cause(view),
         "attempts": [attempt_facts(attempt) for attempt in history.attempts],
+        "incidents": incidents(view),
         "faults": [_recovered(cost, view) for cost in lost.faults],
         "open_fault": _fault(lost.open_fault, view) if lost.open_fault else None,
         "notices": _notices(events),
@@ -58,6 +62,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
             for at, body in of_kind(events, ev.CheckpointSeen)
         ],
         "suspensions": suspensions(history, events),
+        "stalls": stalls(history),
         "profiles": [
             {
                 "at": at,
@@ -88,6 +93,7 @@ def _effective(view: RunView) -> EffectiveTime:
         "repeated_s": total["repeated_s"] if known else None,
         "queue_s": _rounded(lost.queue_s) if started else None,
         "suspended_s": _rounded(lost.suspended_s) if known else None,
+        "stalled_s": round(lost.stalled_s, 3),
     }
 
 
@@ -143,6 +149,7 @@ def attempt_facts(attempt: AttemptHistory) -> Attempt:
 def _generation(attempt: AttemptHistory, item: GenerationHistory) -> Generation:
     failure = item.failure
     suspects, phase = item.accused
+    alone = History(attempts=(attempt,))
     return {
         "number": item.number,
         "nodes": list(item.members),
@@ -154,6 +161,7 @@ def _generation(attempt: AttemptHistory, item: GenerationHistory) -> Generation:
         "restored_from": item.restored_from or None,
         "tier": item.tier or None,
         "fallback": item.fallback or None,
+        "recovery": join(resume_lines(alone, (attempt.number, item.number))) or None,
         "recovered_at_step": item.recovered.step if item.recovered else None,
         "after_fault": item.after_fault,
         "recovered_at": item.recovered_at,
@@ -162,7 +170,7 @@ def _generation(attempt: AttemptHistory, item: GenerationHistory) -> Generation:
         "verdict": failure.verdict if failure else None,
         "cause": failure.cause if failure else None,
         "failure": failure.reason if failure else None,
-        "failed_step": failed_step(History(attempts=(attempt,)), failure),
+        "failed_step": failed_step(alone, failure),
         "suspects": list(suspects),
         "phase": phase or None,
         "suspect_nodes": list(failure.nodes) if failure else [],
@@ -194,9 +202,9 @@ def _after_fault(at: tuple[int, int], history: History) -> bool:
     )
 
 
-def suspensions(history: History, events: Sequence[ev.Event]) -> list[Suspension]:
+def suspensions(history: History, events: Sequence[ev.Event]) -> list[Span]:
     """The times in which Slurm had suspended a job, without those whose end no supervisor saw."""
-    found: list[Suspension] = [
+    found: list[Span] = [
         {"attempt": body.attempt, "started_at": round(at - body.suspended_s, 3), "ended_at": at}
         for at, body in of_kind(events, ev.SuspensionEnded)
         if body.suspended_s
@@ -205,6 +213,19 @@ def suspensions(history: History, events: Sequence[ev.Event]) -> list[Suspension
     if attempt and attempt.suspended_at is not None and not attempt.ended and not history.state.final:
         found.append({"attempt": attempt.number, "started_at": attempt.suspended_at, "ended_at": None})
     return found
+
+
+def stalls(history: History) -> list[Span]:
+    """The newest that have ended by themselves, and the one that lasts. The others are part of a failure."""
+    found = (it for it in history.stalls if it.over or (it is history.open_stall and not history.state.final))
+    return [
+        {
+            "attempt": it.seen.attempt,
+            "started_at": round(it.at - it.seen.limits["stalled_s"], 3),
+            "ended_at": it.over_at,
+        }
+        for it in found
+    ]
 
 
 def _notices(events: Sequence[ev.Event]) -> list[Notice]:

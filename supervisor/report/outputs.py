@@ -5,7 +5,7 @@ from typing import Literal
 from typing_extensions import TypedDict
 
 from contract.messages.coded import Coded
-from supervisor.view.outputs import Alerts, Summary
+from supervisor.view.outputs import Alerts, Incident, Summary
 
 
 class EffectiveTime(TypedDict):
@@ -17,6 +17,7 @@ class EffectiveTime(TypedDict):
     repeated_s: float | None
     queue_s: float | None
     suspended_s: float | None
+    stalled_s: float
 
 
 class Cost(TypedDict):
@@ -55,6 +56,7 @@ class Generation(Coded):
     restored_from: str | None
     tier: str | None
     fallback: str | None
+    recovery: str | None
     recovered_at_step: int | None
     after_fault: bool
     recovered_at: float | None
@@ -101,7 +103,7 @@ class Checkpoint(TypedDict):
     generation: int
 
 
-class Suspension(TypedDict):
+class Span(TypedDict):
     attempt: int
     started_at: float
     ended_at: float | None
@@ -158,11 +160,13 @@ class ReportOutput(Summary):
     effective_time: EffectiveTime
     lost_time: list[CauseCost]
     attempts: list[Attempt]
+    incidents: list[Incident]
     faults: list[RecoveredFault]
     open_fault: Fault | None
     notices: list[Notice]
     checkpoints: list[Checkpoint]
-    suspensions: list[Suspension]
+    suspensions: list[Span]
+    stalls: list[Span]
     profiles: list[Profile]
     alerts: Alerts
     journal_problems: list[str]

@@ -11,13 +11,14 @@ from typing import Any
 from contract.messages import Message, localize, text
 from contract.schedule import INNER
 from contract.states import RunState
+from supervisor.core.detect.causes import _telling
 from supervisor.core.messages._labels import label
-from supervisor.core.messages.snapshots import resumed
 from supervisor.core.messages.truncate import duration
+from supervisor.core.model.condition import URGENT
 from supervisor.report.charts import Line, Scale, line_chart, number
 from supervisor.report.html import Markup, el, join
 from supervisor.report.timeline import timeline
-from supervisor.view.labels import alert_summary, headline
+from supervisor.view.labels import alert_summary, beside_reason, headline, needs_attention
 
 Facts = Mapping[str, Any]
 _MOST_ROWS = 1000
@@ -67,6 +68,11 @@ def _data(facts: Facts) -> str:
 
 def _header(facts: Facts, language: str) -> Markup:
     look = "state bad" if facts.get("trouble") else f"state {_LOOKS.get(facts['state'], '')}"
+    look = (
+        "state watch"
+        if look == "state ok" and facts["state"] == "running" and needs_attention(facts)
+        else look
+    )
     state = el("span", headline(facts, language)[0], class_=look)
     made = text("report.made", language, at=moment(facts["made_at"]), version=facts["made_by"])
     labels = ", ".join(f"{key}={value}" for key, value in facts["labels"].items())
@@ -76,7 +82,16 @@ def _header(facts: Facts, language: str) -> Markup:
         el("p", state, " ", facts["reason"]),
         el("p", f"{moment(facts['created_at'])} – {moment(_end(facts))}; {made}", class_="dim"),
         el("p", labels, class_="dim") if labels else None,
-        *(el("p", problem, class_="state bad") for problem in facts["journal_problems"]),
+        *map(_condition, beside_reason(facts)),
+    )
+
+
+def _condition(item: Facts) -> Markup:
+    parts = (item["advice"] or "").split("`")
+    advice = [el("code", part) if at % 2 else part for at, part in enumerate(parts)]
+    look = "note" if item["severity"] in URGENT else "dim"
+    return el(
+        "p", item["reason"], el("small", advice) if item["advice"] else None, class_=f"condition {look}"
     )
 
 
@@ -201,59 +216,46 @@ def _charts(facts: Facts, language: str) -> Markup:
 
 
 def _lost(facts: Facts, language: str) -> Markup:
-    rows = facts["lost_time"]
-    time = facts["effective_time"]
     columns = ("detection_s", "restart_s", "repeated_s", "queue_s")
-    cells = [
-        [
-            localize(label("cause", row["cause"]), language),
-            row["failures"],
-            *(seconds(row[key], language) for key in columns),
-        ]
-        for row in rows
+    rows: list[list[Any]] = [
+        [localize(label("cause", row["cause"]), language), row["failures"], *(row[key] for key in columns)]
+        for row in facts["lost_time"]
     ]
-    cells.append(
-        [
-            text("report.sum", language),
-            "-" if facts["failures"] is None else facts["failures"],
-            *(seconds(time[key], language) for key in columns),
-        ]
-    )
+    if stalled_s := facts["effective_time"]["stalled_s"]:
+        rows.append([localize(label("verdict", "stalled"), language), 0, stalled_s, 0.0, 0.0, 0.0])
+    sums = [None if None in column else sum(column) for column in [*zip(*rows, strict=True)][1:]]
+    cells = [
+        [name, count, *(seconds(value, language) for value in times)]
+        for name, count, *times in ([*rows, [text("report.sum", language), *sums]] if rows else ())
+    ]
     titles = ("cause", "faults", "detection", "restart", "repeated", "queue")
     return _table("lost-by-cause", titles, cells, language, numbers=range(1, 6))
 
 
 def _faults(facts: Facts, language: str) -> Markup:
-    why = {
-        (attempt["number"], item["number"]): item
-        for attempt in facts["attempts"]
-        for item in attempt["generations"]
-    }
-    cells = []
-    for fault in filter(None, [*facts["faults"], facts.get("open_fault")]):
-        failed = why.get(tuple(fault["failed"]), {})
-        cells.append(
-            [
-                moment(fault["at"]),
-                localize(label("cause", fault["cause"]), language),
-                fault["failures"],
-                failed.get("failed_step"),
-                seconds(fault["detection_s"], language),
-                seconds(fault["restart_s"], language),
-                fault["repeated_steps"]
-                if fault["repeated_steps"] or fault["repeated_s"] is not None
-                else "-",
-                _cost(fault, language),
-                failed.get("failure") or "",
-            ]
-        )
-    titles = ("time", "cause", "faults", "step", "detection", "restart", "repeated", "lost", "reason")
-    return _table("all-faults", titles, cells, language, numbers=range(2, 8), prose=8)
+    cells = [
+        [
+            moment(item["at"]),
+            "{}.{}".format(*item["failed"]),
+            _failure(item, language),
+            item["step"],
+            seconds(item["detection_s"], language),
+            seconds(item["restart_s"], language),
+            "-" if item["repeated_steps"] is None else item["repeated_steps"],
+            _cost(item, language),
+            join(el("div", item["reason"]), item["recovery"] and el("div", item["recovery"], class_="dim")),
+        ]
+        for item in facts["incidents"]
+    ]
+    titles = ("time", "attempt", "cause", "step", "detection", "restart", "repeated", "lost", "reason")
+    return _table("all-faults", titles, cells, language, numbers=range(3, 8), prose=8)
 
 
-def _cost(fault: Facts, language: str) -> str:
-    code = "report.cost-at-least" if fault["repeated_s"] is None else "report.cost"
-    return text(code, language, seconds=f"{fault['lost_s']:.1f}") if "lost_s" in fault else "-"
+def _cost(item: Facts, language: str) -> str:
+    if item["counted_with"]:
+        return text("report.counted-with", language, name="{}.{}".format(*item["counted_with"]))
+    code = "report.cost" if item["lost_known"] else "report.cost-at-least"
+    return "-" if item["lost_s"] is None else text(code, language, seconds=f"{item['lost_s']:.1f}")
 
 
 def without_row(facts: Mapping[str, Any], language: str) -> Markup:
@@ -277,21 +279,17 @@ def without_row(facts: Mapping[str, Any], language: str) -> Markup:
 
 def _starts(facts: Facts, language: str) -> Markup:
     told = {item["failure"] for attempt in facts["attempts"] for item in attempt["generations"]}
-    cells = [
-        [
-            f"{attempt['number']}.{item.get('number', '-')}",
-            attempt["job_id"],
-            ", ".join(item.get("nodes", [])),
-            item.get("first_step"),
-            item.get("failed_step"),
-            _failure(item, language),
-            _why(attempt, item, told, language),
-        ]
-        for attempt in facts["attempts"]
-        for item in attempt["generations"] or [{}]
-    ]
+    starts = [(attempt, item) for attempt in facts["attempts"] for item in attempt["generations"] or [{}]]
+    cells, reached = [], facts["step"]
+    for attempt, item in reversed(starts):  # one that has not failed ends where the next begins
+        began = item.get("first_step")
+        last = item.get("failed_step") if item.get("failure") or began is None else reached
+        name, nodes = f"{attempt['number']}.{item.get('number', '-')}", ", ".join(item.get("nodes", []))
+        why = _why(attempt, item, told, language)
+        cells.append([name, attempt["job_id"], nodes, began, last, _failure(item, language), why])
+        reached = reached if began is None else began
     titles = ("attempt", "job", "nodes", "from-step", "to-step", "verdict", "reason")
-    return _table("all-starts", titles, cells, language, numbers=range(3, 5), prose=6)
+    return _table("all-starts", titles, cells[::-1], language, numbers=range(3, 5), prose=6)
 
 
 def _failure(item: Facts, language: str) -> str:
@@ -308,13 +306,10 @@ def _failure(item: Facts, language: str) -> str:
 def _why(attempt: Facts, item: Facts, told: Collection[str], language: str) -> Markup:
     """Why it was started (but for a failure that is `told` in its own row), why it failed, and what is known about that."""
     started = item.get("reason") or (attempt["reason"] if item.get("number", 1) == 1 else "")
-    lines = [*item.get("digest", {}).get(language, "").splitlines(), *item.get("lines", [])]
-    source = resumed(
-        item.get("first_step"), *(item.get(key) or "" for key in ("tier", "fallback", "restored_from"))
-    )
+    lines = [*item.get("digest", {}).get(language, "").splitlines(), *_telling(item.get("lines", []))]
     return join(
         el("div", started, class_="dim") if started and started not in told else None,
-        el("div", localize(source, language), class_="dim") if source else None,
+        el("div", item["recovery"], class_="dim") if item.get("recovery") else None,
         el("div", item["failure"]) if item.get("failure") else None,
         el("div", attempt["end_reason"], class_="dim")
         if attempt["end_reason"] and item in attempt["generations"][-1:]

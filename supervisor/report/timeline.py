@@ -75,13 +75,14 @@ def _span(facts: Facts) -> tuple[float, float]:
 
 
 def _work(facts: Facts, begin: float, end: float) -> Iterator[tuple[str, float, float, str]]:
-    """(phase, from, to, prefix of the tooltip) in drawing order: suspensions cover the other phases."""
+    """(phase, from, to, prefix of the tooltip) in drawing order: stalls and suspensions cover the other phases."""
     for attempt in facts["attempts"]:
         for phase, start, stop, name in stretches(attempt, end, reported=facts.get("reports_progress", True)):
             if stop > start:
                 yield phase, start, stop, f"{name}: "
-    for start, resumed in visible(facts.get("suspensions", ()), end - begin):
-        yield "suspended", start, resumed or end, ""
+    for phase, key in (("stalled", "stalls"), ("suspended", "suspensions")):
+        for start, resumed in visible(facts.get(key, ()), end - begin):
+            yield phase, start, resumed or end, ""
 
 
 def stretches(

@@ -129,6 +129,12 @@ def _isolated(seen: RunSeen) -> tuple[RunState, list[Metric]]:
 def _status(view: RunView) -> Iterator[Metric]:
     states = {state.value: view.state is state for state in RunState}
     yield _labelled(view, GaugeMetricFamily, "state", "1 for the current state.", "state", states)
+    conditions = GaugeMetricFamily(
+        "ciuic_run_conditions", "Conditions that hold.", labels=["run", "kind", "severity"]
+    )
+    for labels, count in Counter((view.run, item.kind, item.severity) for item in view.conditions).items():
+        conditions.add_metric(labels, count)
+    yield conditions
     yield _value(view, "state_since_timestamp_seconds", "When the state or trouble began.", view.since)
     yield _value(view, "attempt", "Number of the latest attempt.", view.history.at[0] or None)
     yield _value(view, "target_step", "Step at which the run is complete.", view.target_step)

@@ -11,6 +11,7 @@ from contract.messages import Message, join, localize, text
 from contract.messages.compose import ranges
 from contract.states import Source, VerdictKind
 from supervisor.core.messages._labels import label
+from supervisor.core.model.condition import URGENT
 from supervisor.core.model.verdict import HALTED, NOTICES
 
 # Run state → (glyph, style). The style says what the reader should do, not which state it is.
@@ -58,13 +59,23 @@ def state_label(state: str, lang: str) -> str:
 def headline(facts: Mapping[str, Any], lang: str) -> tuple[str, str]:
     """What a run is in two words, and their style: its trouble, if it has one that nobody answers yet, else its state."""
     state, trouble = facts["state"], facts.get("trouble")
-    if state == "running" and not trouble and facts.get("save_problem"):
-        return f"◆ {text('view.unsaved', lang)}", "yellow"
+    if state == "running" and not trouble and needs_attention(facts):
+        unsaved = any(item["kind"] == "saves_failing" for item in facts["conditions"])
+        return f"◆ {text('view.unsaved' if unsaved else 'state.running', lang)}", "yellow"
     if not trouble or (state != "running" and trouble not in {*HALTED, VerdictKind.STALLED}):
         return state_label(state, lang), state_style(state)
     failed = trouble not in NOTICES | HALTED
     said = localize(label("verdict", trouble), lang)
     return f"{'✖' if failed else '◆'} {said[0].upper()}{said[1:]}", "bold red" if failed else "yellow"
+
+
+def needs_attention(facts: Mapping[str, Any]) -> bool:
+    return any(item["severity"] in URGENT for item in facts.get("conditions", ()))
+
+
+def beside_reason(facts: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """The conditions that a run's own reason does not state."""
+    return [item for item in facts.get("conditions", ()) if item["reason"] not in facts["reason"]]
 
 
 def state_style(state: str) -> str:

@@ -24,6 +24,8 @@ _MESSAGES = frozenset(
         "finding",
         "resume_problem",
         "warning",
+        "advice",
+        "recovery",
         "journal_problems",
     }
 )
@@ -149,6 +151,37 @@ class Reduced(Coded):
     reason: str
 
 
+class Condition(Coded):
+    """`severity`: critical, warning, info or note. `lasting`: it concerns the run's result."""
+
+    kind: str
+    severity: str
+    reason: str
+    advice: str | None
+    lasting: bool
+
+
+class Incident(Coded):
+    """One failure. `failed`: its attempt and generation. `counted_with`: those of the failure whose cost includes it.
+
+    `restart_s` is null while no restart has followed. Without `lost_known`, `lost_s` lacks the repeated steps.
+    """
+
+    failed: list[int]
+    at: float | None
+    verdict: str
+    cause: str
+    step: int | None
+    reason: str
+    counted_with: list[int] | None
+    detection_s: float | None
+    restart_s: float | None
+    repeated_steps: int | None
+    lost_s: float | None
+    lost_known: bool
+    recovery: str | None
+
+
 class Summary(Coded):
     """The keys that status, explain and report share."""
 
@@ -157,6 +190,7 @@ class Summary(Coded):
     reason: str
     trouble: str | None
     stall: Stall | None
+    conditions: list[Condition]
     since: float | None
     step: int | None
     target_step: int | None
@@ -261,6 +295,7 @@ class CurrentVerdict(Coded):
 class ExplainOutput(Summary):
     version: Literal[1]
     story: list[str]
+    incidents: list[Incident]
     verdict: CurrentVerdict
     next: list[str]
 

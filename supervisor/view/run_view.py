@@ -11,13 +11,11 @@ from contract.journaling.history import History
 from contract.journaling.replay import fold
 from contract.messages import Message, code_of, join
 from contract.protocol._training import Training
-from contract.protocol.runaway_output import runaway_output
 from contract.snapshots.report import Mode
 from contract.states import JobState, RunState, Source, VerdictKind
 from supervisor.adapters.disk import disk_problem
 from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.messages._checks import clauses
-from supervisor.core.messages.snapshots import degradation
 from supervisor.core.messages.translation import failures_of, translate
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
@@ -27,16 +25,18 @@ from supervisor.core.model._goodput import (
     journal_complete,
     lost_time,
 )
-from supervisor.core.model._replay import unrepaired
 from supervisor.core.model._snapshots import degraded, holders, newest_first
 from supervisor.core.model._step import reports_steps, shown_step
 from supervisor.core.model._training import training_of
 from supervisor.core.model.actions import Action
+from supervisor.core.model.condition import URGENT, Condition
 from supervisor.core.model.observation import JobLook, Observation
 from supervisor.core.model.signals import signal_of, witnesses
 from supervisor.core.model.status import idle_s, left_s, since_of
 from supervisor.core.model.verdict import HALTED, Verdict
+from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.requests import newest_checkpoint
+from supervisor.core.policy.conditions import conditions
 from supervisor.core.policy.guards import waits_for_variables
 from supervisor.core.policy.resuming import resume_method
 from supervisor.view.effective_state import _unrecorded, snapshot, with_failure
@@ -96,6 +96,23 @@ class RunView:
         """The current verdict, if it is a failure or a warning."""
         troubled = self.verdict.failed or self.verdict.told or self.verdict.kind in HALTED
         return self.verdict.kind.value if troubled and not self.state.final else None
+
+    @cached_property
+    def conditions(self) -> list[Condition]:
+        if self.config is None:
+            return []
+        facts = Case(
+            history=self.history,
+            observation=self.observation,
+            verdict=self.verdict,
+            config=self.config,
+            now=self.at,
+        )
+        return conditions(facts, self.disk_problem)
+
+    @property
+    def needs_attention(self) -> bool:
+        return any(item.severity in URGENT for item in self.conditions)
 
     @property
     def stall(self) -> Stall | None:
@@ -237,12 +254,6 @@ class RunView:
         }
 
     @property
-    def snapshot_problems(self) -> list[str]:
-        """On which nodes snapshots are off or not replicated, and why."""
-        found = self.snapshots["problems"] if self.snapshots else []
-        return [degradation(item["mode"], item["nodes"], item["reason"]) for item in found]
-
-    @property
     def reduced(self) -> Reduced | None:
         """The size of a job that goes on with fewer nodes; None at full size."""
         attempt = self.history.newest
@@ -281,19 +292,6 @@ class RunView:
     def save_problem(self) -> str | None:
         failure = self.history.save_failure
         return failure.reason if failure and self.history.saves_failing and not self.state.final else None
-
-    @property
-    def _finding(self) -> str | None:
-        """The newest result of a replay or a cross-check. Wrong results that were trained on come first, and stay."""
-        found = (
-            body.reason for _, body in reversed(self.history.findings) if body.attempt == self.history.at[0]
-        )
-        return unrepaired(self.history) or next(found, None)
-
-    @property
-    def output_problem(self) -> str | None:
-        """That the newest attempt's output exceeded its limit."""
-        return runaway_output(beat for _, beat in self.observation.agents) or None
 
     @property
     def queue_problem(self) -> tuple[float, str] | None:

@@ -9,13 +9,16 @@ from contract.copies.target import Kind
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.messages import join
 from contract.protocol._capabilities import words_of
+from contract.protocol.runaway_output import runaway_output
 from supervisor.core.alerting.outbox import names_of, next_delivery, waiting
 from supervisor.core.messages._checks import inexact
 from supervisor.core.model._capabilities import capabilities
 from supervisor.core.model._goodput import reached_step
+from supervisor.core.model._replay import unrepaired
 from supervisor.core.model.actions import Action, Wait
 from supervisor.core.model.signals import knows_step, signal_of
 from supervisor.core.model.status import failed_step
+from supervisor.view.incidents import incidents
 from supervisor.view.outputs import (
     Alerts,
     Attempt,
@@ -39,6 +42,16 @@ def summary(view: RunView) -> Summary:
         "reason": view.reason,
         "trouble": view.trouble,
         "stall": view.stall,
+        "conditions": [
+            {
+                "kind": it.kind,
+                "severity": it.severity,
+                "reason": it.reason,
+                "advice": it.advice or None,
+                "lasting": it.lasting,
+            }
+            for it in view.conditions
+        ],
         "since": view.since,
         "step": view.step,
         "target_step": view.target_step,
@@ -61,6 +74,7 @@ def _newest_checkpoint(view: RunView) -> NewestCheckpoint | None:
 def run_row(view: RunView) -> RunRow:
     """One entry of the run list."""
     config, queue = view.config, view.queue_problem
+    findings = (it.reason for _, it in reversed(view.history.findings) if it.attempt == view.history.at[0])
     return {
         **summary(view),
         "left_s": view.left_s,
@@ -72,12 +86,12 @@ def run_row(view: RunView) -> RunRow:
         "journal_problems": list(view.history.damaged),
         "queue_problem": {"since": queue[0], "reason": queue[1]} if queue else None,
         "save_problem": view.save_problem,
-        "finding": view._finding,  # noqa: SLF001
+        "finding": unrepaired(view.history) or next(findings, None),
         "resume_problem": inexact(view.history) or None,
         "warning": join(item.reason for item in view.history.warnings.values()) or None,
         "skipped_samples": [list(window) for window in view.history.skip_windows],
         "disk_problem": view.disk_problem or None,
-        "output_problem": view.output_problem,
+        "output_problem": runaway_output(beat for _, beat in view.observation.agents) or None,
         "watched": config is None or config.metadata.watched,
         "observe_only": config is not None and config.supervisor.observe_only,
         "unknown_settings": list(config.passed_over) if config else [],
@@ -123,6 +137,7 @@ def explain_output(view: RunView, story: list[str], actions: Sequence[Action]) -
         "version": 1,
         **summary(view),
         "story": story,
+        "incidents": incidents(view),
         "verdict": {"kind": view.verdict.kind, "reason": view.verdict.reason, "cause": view.verdict.cause},
         "next": described(view, actions, "en"),
     }

@@ -88,6 +88,11 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
     return Message(code, ciuic=ciuic, run=run)
 
 
+def no_action(view: RunView) -> str:
+    """In place of a recommendation."""
+    return Message("view.see_conditions" if view.needs_attention else "view.nothing")
+
+
 def _awaits_nodes(reason: str) -> bool:
     return pause_code(reason) in {"platform.paused", "platform.gave_up", "platform.restart_needed"}
 

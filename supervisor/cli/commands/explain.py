@@ -26,16 +26,16 @@ _SENTENCE_BYTES = 4000
 def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, lang: Lang = "") -> None:
     """Show what happened to a run, why, and what comes next."""
     from contract.language import language
-    from contract.messages import text
+    from contract.messages import localize, text
     from supervisor.adapters._runs import root_of
-    from supervisor.cli.tables import problem_lines, progress_line
+    from supervisor.cli.tables import condition_lines, progress_line
     from supervisor.core.messages.truncate import one_line
     from supervisor.core.model.actions import Wait
     from supervisor.view.effective_state import coming
     from supervisor.view.labels import command_name
     from supervisor.view.outputs import rendered
     from supervisor.view.status import explain_output, run_row
-    from supervisor.view.summary import next_line, recommendation, situation
+    from supervisor.view.summary import next_line, no_action, recommendation, situation
     from supervisor.view.timeline import story
 
     now, slurm, lang = time.time(), patience(), language(lang)
@@ -49,17 +49,15 @@ def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, l
         return
     facts = rendered(run_row(view), lambda message: view.translate(message, lang))
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
-    what = what or recommendation(view, command_name(), root_option(root)) or text("view.nothing", lang)
+    what = what or recommendation(view, command_name(), root_option(root)) or no_action(view)
     if any(not isinstance(item, Wait) for item in actions) and unwatched_s(reading, now) is not None:
         place = shlex.quote(str(root_of(root).path))
         own = own_supervisor_advice(reading.run, lang)
         what = own or text("view.once_supervised", lang, what=what, ciuic=command_name(), root=place)
     for line in (
-        *(text("view.damaged", lang, what=problem) for problem in facts["journal_problems"]),
         *story(events, lang),
         progress_line(facts, lang),
-        *(one_line(problem, _SENTENCE_BYTES) for problem in problem_lines(facts, lang)),
-        *(one_line(view.translate(problem, lang), _SENTENCE_BYTES) for problem in view.snapshot_problems),
+        *(line.plain for line in condition_lines(facts, localize(what, lang))),
         text("view.now", lang, text=one_line(situation(view, lang), _SENTENCE_BYTES)),
         text("view.next", lang, text=what),
     ):

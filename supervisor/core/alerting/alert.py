@@ -20,6 +20,7 @@ from supervisor.core.messages.translation import translate
 from supervisor.core.messages.truncate import cut, one_line, truncation_note
 from supervisor.core.model._capabilities import Capability, presumed
 from supervisor.core.model._replay import Answer, answer_of
+from supervisor.core.model.condition import Condition
 from supervisor.diagnose.live import known_entry
 
 LINE_BYTES = 800  # so that one line does not displace the others
@@ -58,6 +59,19 @@ def build_alert(  # noqa: PLR0913 - each is a field of the alert
         title={language: one_line(localize(discreet(head), language), 160) for language in LANGUAGES},
         text={language: _text(discreet([head, *lines]), language) for language in LANGUAGES},
         full_text={language: _text([head, *lines], language) for language in LANGUAGES},
+    )
+
+
+def alert_of(history: History, item: Condition) -> AlertQueued:
+    lines = item.lines or [item.reason, item.advice]
+    return build_alert(
+        history,
+        key=item.key,
+        place=item.place,
+        severity=item.severity,
+        title=item.title,
+        lines=lines,
+        asks=item.asks,
     )
 
 

@@ -1,4 +1,4 @@
-"""Alerts while the run directory or a snapshot cannot be written, and the all-clear."""
+"""Alerts while the run directory cannot be written, and the all-clear."""
 
 from contract.journaling._events import AlertQueued
 from contract.journaling.history import History
@@ -7,7 +7,6 @@ from contract.states import VerdictKind
 from supervisor.core.alerting.alert import build_alert
 from supervisor.core.alerting.failures import completed
 from supervisor.core.messages.failures import title
-from supervisor.core.messages.truncate import duration
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.serialization import judgement
 from supervisor.core.model.verdict import Verdict
@@ -46,21 +45,6 @@ def ended(
         severity="critical",
         title=Message("disk.down_title", failure=title(failure)),
         lines=[failure.reason, Message("disk.down", problem=problem), Message("disk.advice")],
-    )
-
-
-def _room_key(history: History) -> str:
-    return "no-room:{}.{}".format(*history.at)
-
-
-def _no_room(history: History, problem: str, wait_s: float) -> AlertQueued:
-    """The job is held until its newest snapshot fits on the disk."""
-    return build_alert(
-        history,
-        key=_room_key(history),
-        severity="critical",
-        title=Message("recovery.no_room_title"),
-        lines=[problem, Message("recovery.no_room_advice", time=duration(wait_s), run=history.run)],
     )
 
 

@@ -13,27 +13,14 @@ from supervisor.core.alerting.alert import build_alert
 from supervisor.core.alerting.failures import _fix, location
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.messages._labels import cause_label
-from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.observation import CheckpointNote
 from supervisor.core.model.precautions import PARKING, WITHOUT
 
 NO_METHOD = "resume:none"
 
 
-def no_method(history: History, advice: str) -> AlertQueued:
-    """Before it matters."""
-    return build_alert(
-        history,
-        key=NO_METHOD,
-        place=_place(history),
-        title=Message("resume.no_method_title"),
-        lines=[Message("resume.no_method", why=history.resume_reason), advice],
-        asks=True,
-    )
-
-
 def method_found(history: History) -> AlertQueued:
-    """The all-clear after `no_method`."""
+    """The all-clear after `NO_METHOD`."""
     return build_alert(
         history,
         key="resume:found",
@@ -43,35 +30,6 @@ def method_found(history: History) -> AlertQueued:
         answers="warning",
         title=Message("resume.method_found_title"),
         lines=[Message("resume.method_found")],
-    )
-
-
-def unprotected(history: History, note: CheckpointNote) -> AlertQueued:
-    """The run goes on, at a risk."""
-    return build_alert(
-        history,
-        key=f"resume:unprotected:{_place(history)}",
-        title=Message("resume.unprotected_title"),
-        lines=[
-            Message("resume.unprotected", path=note.path, error=one_line(note.reason, 400)),
-            Message("resume.unprotected_advice"),
-        ],
-        asks=True,
-    )
-
-
-def split(history: History, note: CheckpointNote) -> AlertQueued:
-    title, lines = Message("resume.split_title"), [Message("resume.split_save", path=note.path)]
-    return build_alert(history, key=f"resume:split:{_place(history)}", title=title, lines=lines, asks=True)
-
-
-def lacks_variables(history: History, attempt: int, reason: str) -> AlertQueued:
-    return build_alert(
-        history,
-        key=f"variables:{attempt}",
-        title=Message("run_command.variables_title"),
-        lines=[reason],
-        asks=True,
     )
 
 

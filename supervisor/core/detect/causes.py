@@ -28,7 +28,7 @@ _MOVING = re.compile(r"(?i:\b(rank[ :=]{0,2}))\d+|\b\d+[:.]\d[\d:.]*(?!\w)")
 _BOILERPLATE = re.compile(
     r"For further information visit |For debugging consider |Compile with `TORCH_USE_|Search for `\w+Error"
     r"|kernel errors might be asynchronously|You may consider adding `ignore_mismatched_sizes"
-    r"|ciuic: ending this process"
+    r"|ciuic: ending this process|^(?:rank \d+|the command) ended: "
 )
 # A progress bar, which may be another rank's. A message may follow it on the same line.
 _BAR = re.compile(r"^.*\d%\|[^|]*\| \S+ \[[^]]*\]")

@@ -274,6 +274,8 @@ def _spans(history: History, now: float) -> list[tuple[float, float]]:
     if history.state is RunState.CANCELLED and (newest := history.newest) and newest.ended_at:
         # A failed run may be cancelled days after its job has ended.
         last = min(last, max([newest.ended_at, *(item.failed_at or 0.0 for item in newest.generations)]))
+    if history.state is RunState.FAILED and (final := history.generation(*history.at)) and final.failed_at:
+        last = min(last, final.failed_at)  # no restart has followed
     for attempt, following in zip_longest(history.attempts, history.attempts[1:]):
         if (start := _began(attempt)) is not None:
             if (end := _end(attempt, following, last)) is None or end < start - 60:  # a clock was set back

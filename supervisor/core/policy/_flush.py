@@ -1,15 +1,18 @@
 """The supervisor's side of `contract.snapshots._preservation`: it orders the flush, waits for it, and reports a loss."""
 
+from collections.abc import Iterator
+
 from contract.messages import Message
 from contract.protocol._memory import EARLY
 from contract.protocol.control import OrderKind
 from contract.snapshots._preservation import Ending, Fate, fate
 from contract.snapshots.report import Mode
 from contract.states import JobState
-from supervisor.core.alerting.full_disk import _no_room, _room_key
 from supervisor.core.detect._memory import threatened
+from supervisor.core.messages.truncate import duration
 from supervisor.core.model._snapshots import awaited_room, corruption, holders, step_on_disk, unsaved_step
 from supervisor.core.model.actions import Action, Flush, PassOn, Wait
+from supervisor.core.model.condition import Condition
 from supervisor.core.policy.case import Case
 
 PATIENCE_S = 60.0  # without a byte written; the final fsync on a busy file system takes a while
@@ -67,16 +70,27 @@ def _wait(case: Case, seconds: float) -> Wait:
     return Wait(until=case.now + seconds, reason=reason)
 
 
-def warn_of_full_disk(case: Case) -> tuple[Action, ...]:
-    """Also for a flush that the agents have begun by themselves."""
-    problem = case.seen and awaited_room(case.history, case.observation)
-    wait_s = case.config.checkpoint.disk_full_wait_s
-    return case.tell(_no_room(case.history, problem, wait_s)) if problem else ()
+def no_room(case: Case) -> Iterator[Condition]:
+    """The job is held until its newest snapshot fits on the disk, also for a flush that the agents have begun."""
+    if case.seen and (problem := awaited_room(case.history, case.observation)):
+        wait = duration(case.config.checkpoint.disk_full_wait_s)
+        yield Condition(
+            kind="no_room",
+            reason=problem,
+            advice=Message("recovery.no_room_advice", time=wait, run=case.history.run),
+            severity="critical",
+            key=_room_key(case),
+            title=Message("recovery.no_room_title"),
+        )
+
+
+def _room_key(case: Case) -> str:
+    return "no-room:{}.{}".format(*case.history.at)
 
 
 def room_was_made(case: Case) -> bool:
     """Whether this generation's flush has waited for room, and has found it."""
-    waited = _room_key(case.history) in case.history.open_keys
+    waited = _room_key(case) in case.history.open_keys
     return waited and case.observation.flush_results.get(case.observation.attempt) == ""
 
 

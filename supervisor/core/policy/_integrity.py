@@ -1,12 +1,14 @@
 """Alerts about findings of replays and cross-checks, and the stop for a faulty node that cannot be replaced."""
 
-from contract.journaling._events import Judged
+from collections import defaultdict
+from collections.abc import Iterator
+
+from contract.journaling._events import Finding, Judged
 from contract.messages import Message, join
-from contract.protocol._integrity import Kind
-from supervisor.core.alerting.alert import build_alert
+from contract.protocol._integrity import WRONG, Kind
 from supervisor.core.model._context import some
 from supervisor.core.model._replay import blames_node, faulty_nodes
-from supervisor.core.model.actions import Action
+from supervisor.core.model.condition import Condition
 from supervisor.core.model.verdict import Stop
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.nodes.placement import awaited, members_in_place
@@ -21,36 +23,35 @@ _ALERTS: dict[str, tuple[str, str]] = {
 }
 
 
-def alert_findings(case: Case) -> tuple[Action, ...]:
-    """One alert for each kind of finding and node in an attempt, and another each time its count has doubled."""
-    actions: tuple[Action, ...] = ()
-    if case.newest is None or case.newest.ended is not None:
-        return actions
-    counts: dict[str, int] = {}
+def findings(case: Case) -> Iterator[Condition]:
+    """One for each kind of finding and node in the newest attempt, alerted again each time its count has doubled.
+
+    Wrong results that were trained on stay.
+    """
+    groups: dict[str, list[Finding]] = defaultdict(list)
     for _, body in case.history.findings:
-        key = f"integrity:{body.attempt}:{body.result}:{','.join(body.nodes[:4])}"
-        count = counts[key] = counts.get(key, 0) + 1
-        if (
-            body.attempt != case.history.at[0]
-            or count.bit_count() > 1
-            or f"{key}:{count}" in case.history.open_keys
-        ):
-            continue
+        if body.attempt == case.history.at[0] or body.result in WRONG:
+            groups[f"integrity:{body.attempt}:{body.result}:{','.join(body.nodes[:4])}"].append(body)
+    for key, found in groups.items():
+        body, count = found[-1], len(found)
         severity, name = _ALERTS.get(body.result, ("info", "limited"))
         advice = "unlocated" if name == "transient" and not body.nodes else name
         place = (
             Message("failure.node", nodes=some(body.nodes, 3)) if body.nodes and severity != "info" else ""
         )
-        alert = build_alert(
-            case.history,
-            key=f"{key}:{count}",
-            place=f"g{body.generation:04d}",
+        current = case.has_job and body.attempt == case.history.at[0]
+        yield Condition(
+            kind="integrity",
+            reason=body.reason,
+            advice=Message(f"integrity.advice_{advice}", nodes=some(body.nodes), count=count)
+            if current
+            else "",
             severity=severity,
+            lasting=body.result in WRONG,
+            key=f"{key}:{1 << count.bit_length() - 1}" if current else "",
+            place=f"g{body.generation:04d}",
             title=join([place, Message(f"integrity.title_{name}")], "colon"),
-            lines=[body.reason, Message(f"integrity.advice_{advice}", nodes=some(body.nodes), count=count)],
         )
-        actions += case.tell(alert)
-    return actions
 
 
 def stop_without_replacement(case: Case, failure: Judged) -> Stop | None:

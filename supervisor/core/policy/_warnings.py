@@ -1,11 +1,12 @@
 """Journals and alerts each warning once, until it is withdrawn."""
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 
 from contract.journaling._warnings import KEY, Warned
 from contract.journaling.history import History
 from contract.messages import Message
-from supervisor.core.alerting.alert import build_alert
+from supervisor.core.alerting.alert import alert_of
 from supervisor.core.detect._batches import skip_warnings
 from supervisor.core.detect._disk import disk_warnings
 from supervisor.core.detect._failing_save import failing_save
@@ -17,6 +18,8 @@ from supervisor.core.detect.gpus import _contained_errors
 from supervisor.core.messages._labels import label
 from supervisor.core.model._context import Look
 from supervisor.core.model.actions import Action, Tell
+from supervisor.core.model.condition import Condition
+from supervisor.core.policy.case import Case
 
 # Each yields what holds now: a warning, or its withdrawal. A topic that it leaves out stays as it is.
 SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
@@ -38,16 +41,20 @@ def news(look: Look) -> Iterator[Warned]:
         )
 
 
+def standing(case: Case) -> Iterator[Condition]:
+    return map(_condition, case.history.warnings.values())
+
+
 def alerts(history: History) -> tuple[Action, ...]:
+    """Also for one that has been withdrawn since."""
     return tuple(
-        Tell(
-            alert=build_alert(
-                history,
-                key=KEY + item.topic,
-                place=f"n{number}",
-                title=label("warning", item.topic.partition(":")[0]),
-                lines=[item.reason, item.advice and Message("alert.fix", fix=item.advice)],
-            )
-        )
+        Tell(alert=alert_of(history, replace(_condition(item), key=KEY + item.topic, place=f"n{number}")))
         for number, item in enumerate(history.unalerted, history.warnings_alerted + 1)
+    )
+
+
+def _condition(item: Warned) -> Condition:
+    kind, advice = item.topic.partition(":")[0], item.advice and Message("alert.fix", fix=item.advice)
+    return Condition(
+        kind=kind, reason=item.reason, advice=advice, lasting=item.lasting, title=label("warning", kind)
     )

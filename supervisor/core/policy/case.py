@@ -1,6 +1,6 @@
 """Everything that a decision may rest on, and the questions that more than one rule asks of it."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -8,8 +8,10 @@ from contract._executors import executor_of
 from contract.journaling._events import AlertQueued, Judged
 from contract.journaling.history import AttemptHistory, GenerationHistory
 from contract.states import ControlPhase, JobState, RunState
+from supervisor.core.alerting.alert import alert_of
 from supervisor.core.model._context import Facts, job_over, saving
 from supervisor.core.model.actions import Action, SetState, Tell
+from supervisor.core.model.condition import Condition
 from supervisor.core.model.verdict import Suspect, Verdict
 from supervisor.core.policy.nodes.node_exclusion import suspects
 
@@ -27,6 +29,11 @@ class Case(Facts):
     @property
     def newest(self) -> AttemptHistory | None:
         return self.history.newest
+
+    @property
+    def has_job(self) -> bool:
+        """Whether an attempt is intended or under way."""
+        return self.newest is not None and self.newest.ended is None and not self.history.state.final
 
     @property
     def generation(self) -> GenerationHistory | None:
@@ -133,5 +140,13 @@ class Case(Facts):
 
     def tell(self, alert: AlertQueued) -> tuple[Action, ...]:
         """The action that tells, unless it was told since the last recovery (one message a cause), or somebody knows."""
+        return (Tell(alert=alert),) if self._is_new(alert.key) else ()
+
+    def alert(self, found: Iterable[Condition]) -> tuple[Action, ...]:
+        """The same for those that have a key."""
+        new = (item for item in found if item.key and self._is_new(item.key))
+        return tuple(Tell(alert=alert_of(self.history, item)) for item in new)
+
+    def _is_new(self, key: str) -> bool:
         known = self.history.acknowledged.keys if self.history.acknowledged else ()
-        return () if alert.key in self.history.open_keys or alert.key in known else (Tell(alert=alert),)
+        return key not in self.history.open_keys and key not in known

@@ -6,35 +6,31 @@ out in order, and one that raises stops the rest. Then being killed between any 
 on the world as it then is, this goes on from there, and on an unchanged world it only waits.
 """
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 from contract._executors import executor_of
 from contract.config import RunConfig
-from contract.journaling._events import StateChanged
+from contract.journaling._events import AlertQueued, StateChanged
 from contract.journaling.history import AttemptHistory, History
 from contract.messages import Message, join
 from contract.messages.compose import aside
-from contract.protocol.runaway_output import runaway_output
 from contract.snapshots._preservation import Ending
 from contract.snapshots.report import Mode
-from contract.states import Cause, JobState, RunState, VerdictKind
+from contract.states import JobState, RunState, VerdictKind
 from supervisor.core.alerting import failures, warnings
-from supervisor.core.alerting.alert import build_alert
 from supervisor.core.alerting.digest import digests
-from supervisor.core.detect import _unwatched
 from supervisor.core.detect._completion import CAVEAT
 from supervisor.core.detect._non_finite import KEY
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model._dating import dated
 from supervisor.core.model._replay import unrepaired
-from supervisor.core.model._snapshots import degraded
 from supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy import _warnings, replication, resuming, stalls
+from supervisor.core.policy import _warnings, conditions, replication, resuming, stalls
 from supervisor.core.policy._checks import with_check_alerts
-from supervisor.core.policy._flush import lost_work, warn_of_full_disk, write_early
-from supervisor.core.policy._integrity import alert_findings
+from supervisor.core.policy._flush import lost_work, write_early
 from supervisor.core.policy._non_finite import gets_all_clear, warn_of_non_finite
 from supervisor.core.policy._warm import go_warm_or_cold
 from supervisor.core.policy.case import Case
@@ -45,13 +41,11 @@ from supervisor.core.policy.commands.requests import answer_final, refuse_imposs
 from supervisor.core.policy.commands.silences import heard
 from supervisor.core.policy.dumps import dump_as_asked
 from supervisor.core.policy.edited_code import stop_for_edits
-from supervisor.core.policy.nodes.spares import manage_spares, reason_may_change
+from supervisor.core.policy.nodes.spares import manage_spares
 from supervisor.core.policy.restart import answer_failure, submit_again, submit_next
 from supervisor.core.policy.rollback import _to_verified
 from supervisor.core.policy.terminate import clean_up, close
 
-_SUSPENDED_S = 600.0  # a suspension is reported after so long
-_QUEUED_S = 86_400.0  # and a job that has not started
 _DOUBT_S = 30.0  # a run that cannot be observed for so long is shown as unknown
 
 
@@ -74,7 +68,11 @@ def decide(
         return answers
     case = Case(history=history, observation=observation, verdict=verdict, config=config, now=now)
     answers += tuple(Tell(alert=alert) for alert in digests(history, observation, config, now))
-    plan = (*_warnings.alerts(history), *warn_of_full_disk(case), *with_check_alerts(case, _plan(case)))
+    plan = (
+        *_warnings.alerts(history),
+        *case.alert(conditions.of_run(case)),
+        *with_check_alerts(case, _plan(case)),
+    )
     if not config.supervisor.observe_only:
         return (*answers, *plan)
     refused = tuple(
@@ -87,8 +85,8 @@ def decide(
 def _plan(case: Case) -> tuple[Action, ...]:
     """First match wins."""
     if case.history.state.final:
-        return (*clean_up(case), *answer_final(case), *replication.tell(case))
-    found = (*alert_findings(case), *(_to_verified(case, case.failure) if case.failure else ()))
+        return (*clean_up(case), *answer_final(case), *replication.all_clears(case))
+    found = _to_verified(case, case.failure) if case.failure else ()
     over = _over(case)
     if over is not None:
         return (*found, *over)
@@ -103,7 +101,7 @@ def _plan(case: Case) -> tuple[Action, ...]:
     if stopping is not None:
         return (*answers, *warn_of_non_finite(case), *_pause_overdue(case), *stopping)
     course = stop_for_edits(case) or resuming.stop_for_checkpoint(case) or _go_on(case)
-    return (*answers, *_news(case), *replication.tell(case), *course)
+    return (*answers, *_news(case), *replication.all_clears(case), *course)
 
 
 def _over(case: Case) -> tuple[Action, ...] | None:
@@ -256,22 +254,13 @@ def _pause_overdue(case: Case) -> tuple[Action, ...]:
         return ()
     if verdict.kind is VerdictKind.UNKNOWN and verdict.detected_s >= case.config.monitor.unknown_alert_s:
         return case.tell(warnings.unknown(case.history, verdict.reason, verdict.detected_s))
-    return _held(case, newest) if case.observation.job.suspended else ()
+    return case.alert(conditions.held(case)) if case.observation.job.suspended else ()
 
 
 def _seen_again(case: Case) -> tuple[Action, ...]:
     """After an alert that nothing could be seen: the all-clear."""
     told = warnings.unknown_key(case.history) in case.history.open_keys
     return case.tell(warnings.seen_again(case.history, case.verdict.reason)) if told else ()
-
-
-def _saves(case: Case) -> tuple[Action, ...]:
-    """Checkpoints that cannot be written while training goes on, and the all-clear."""
-    history = case.history
-    if history.saves_failing and history.save_failure is not None:
-        return case.tell(warnings.saves_failing(history, history.save_failure))
-    told = history.save_failure is not None and warnings.saves_failing_key(history) in history.open_keys
-    return case.tell(warnings.saves_again(history)) if told else ()
 
 
 def _news(case: Case) -> tuple[Action, ...]:
@@ -286,91 +275,25 @@ def _news(case: Case) -> tuple[Action, ...]:
     # The key is checked first: rendering the alert again on every later tick is expensive.
     if recovery and not known and failures.recovered_key(recovery) not in case.history.open_keys:
         told += case.tell(failures.recovered(case.history, recovery))
-    for notice in case.history.notices.values():
-        if notice.over is None:
-            told += case.tell(warnings.noticed(case.history, notice))
-        elif notice.key in case.history.open_keys and gets_all_clear(case, notice):
-            told += case.tell(warnings.notice_over(case.history, notice))
-    told += stalls.respond(case) + _saves(case) + _flood(case, newest.number) + resuming.warn(case)
-    told += _snapshots_off(case) + warn_of_non_finite(case)
-    if unwatched := case.verdict.limits.get(_unwatched.KEY):
-        told += case.tell(warnings._unwatched(case.history, unwatched))  # noqa: SLF001
-    # The alert of a failed launch names the node itself, and a local run has no other node to offer.
-    if case.failure is None or not (case.local or case.failure.cause in {Cause.LAUNCH, Cause.CONFIG}):
-        for _, body in case.history.left_out:
-            if body.attempt == newest.number:
-                told += case.tell(
-                    warnings.left_out(
-                        case.history, body, replaced=not executor_of(case.config.job).nodes_join
-                    )
-                )
-    return told + manage_spares(case, newest) + _held(case, newest) + _queue(case) + _queued(case, newest)
+    told += tuple(action for alert in _all_clears(case, newest.number) for action in case.tell(alert))
+    told += resuming.all_clear(case) + case.alert(conditions.of_job(case))
+    return told + stalls.respond(case) + warn_of_non_finite(case) + manage_spares(case, newest)
 
 
-def _queued(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
-    """A job that still waits for its nodes, once."""
-    waits = case.verdict.kind is VerdictKind.PENDING and case.job_state is JobState.PENDING
-    if not waits or newest.submitted_at is None or (seconds := case.now - newest.submitted_at) < _QUEUED_S:
-        return ()
-    alert = build_alert(
-        case.history,
-        key=f"queued:{newest.number}",
-        place=f"a{newest.number:04d}",
-        title=Message("waits.queued_title", hours=seconds / 3600),
-        lines=[case.verdict.reason],
-    )
-    return case.tell(alert)
-
-
-def _snapshots_off(case: Case) -> tuple[Action, ...]:
-    """Snapshots that are off, with an all-clear once every member holds one again, or lack memory for replicas."""
-    history, observation = case.history, case.observation
-    found = {item.mode: item for item in degraded(history, observation)}
-    if off := found.get(Mode.OFF):
-        quiet = off.restarting or off._is_inherent  # noqa: SLF001
-        return () if quiet else case.tell(warnings.snapshots_off(history, off))
-    local = found.get(Mode.LOCAL)
-    told = case.tell(warnings.snapshots_local(history, local)) if local and local.lacks_memory else ()
-    if warnings.SNAPSHOTS_OFF not in history.open_keys or not observation.members:
-        return told
-    reports = map(observation.snapshots.get, observation.members)
-    held = all(report and report.mode is not Mode.OFF and report.step >= 0 for report in reports)
-    return (case.tell(warnings.snapshots_on(history)) if held else ()) + told
-
-
-def _flood(case: Case, attempt: int) -> tuple[Action, ...]:
-    """Output beyond its limit."""
-    flood = runaway_output(beat for _, beat in case.observation.agents) if case.seen else ""
-    return case.tell(warnings.flooded(case.history, attempt, flood)) if flood else ()
-
-
-def _held(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
-    """A job that somebody must release, and the all-clear."""
-    job, attempt = case.observation.job, newest.number
-    if case.seen and job.suspended:  # gang scheduling does this twice a minute
-        stopped_s = case.verdict.detected_s if case.verdict.kind is VerdictKind.SUSPENDED else 0.0
-        lasts = max(stopped_s, case.now - (newest.suspended_at or case.now)) > _SUSPENDED_S
-        reason = Message("interruptions.suspended", job=job.job_id, state=job.reason)
-        return case.tell(warnings.suspended(case.history, attempt, reason)) if lasts else ()
-    if case.seen and job.state is JobState.HELD:
-        early = reason_may_change(case, newest)
-        return () if early else case.tell(warnings.held(case.history, attempt, job.reason))
-    waits = warnings.held_key(attempt) in case.history.open_keys
-    if waits and job.state in {JobState.PENDING, JobState.RUNNING}:
-        return case.tell(warnings.released(case.history, attempt, job.state))
-    return ()
-
-
-def _queue(case: Case) -> tuple[Action, ...]:
-    """A queue that does not answer while the run goes on, and the all-clear."""
-    job = case.observation.job
-    if not case.seen or job.state is JobState.GONE:
-        return ()
-    if job.state is not JobState.UNKNOWN:
-        told = sorted(key for key in case.history.open_keys if key.startswith("queue:"))
-        return tuple(
-            action for key in told for action in case.tell(warnings.queue_answers(case.history, key))
-        )
-    if case.verdict.kind is VerdictKind.UNKNOWN or job.age_s < case.config.monitor.unknown_alert_s:
-        return ()  # the alert of an unknown run says it
-    return case.tell(warnings.queue_silent(case.history, job.reason, job.age_s))
+def _all_clears(case: Case, attempt: int) -> Iterator[AlertQueued]:
+    """For conditions that were alerted, and are seen to be over."""
+    history, observation, job = case.history, case.observation, case.observation.job
+    for notice in history.notices.values():
+        if notice.over is not None and notice.key in history.open_keys and gets_all_clear(case, notice):
+            yield warnings.notice_over(history, notice)
+    if not history.saves_failing and warnings.saves_failing_key(history) in history.open_keys:
+        yield warnings.saves_again(history)
+    if warnings.SNAPSHOTS_OFF in history.open_keys and observation.members:
+        reports = map(observation.snapshots.get, observation.members)
+        if all(report and report.mode is not Mode.OFF and report.step >= 0 for report in reports):
+            yield warnings.snapshots_on(history)
+    if warnings.held_key(attempt) in history.open_keys and job.state in {JobState.PENDING, JobState.RUNNING}:
+        yield warnings.released(history, attempt, job.state)
+    if case.seen and job.state not in {JobState.GONE, JobState.UNKNOWN}:
+        told = sorted(key for key in history.open_keys if key.startswith("queue:"))
+        yield from (warnings.queue_answers(history, key) for key in told)

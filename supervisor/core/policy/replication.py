@@ -1,9 +1,17 @@
 """When checkpoints are replicated, and when a lagging replica raises an alert."""
 
+from collections.abc import Iterator
+
+from contract.copies.report import Report
 from contract.copies.store import Trouble
 from contract.copies.target import Kind, settings_of, wanted
+from contract.messages import Message
+from contract.messages.compose import aside
 from supervisor.core.alerting import warnings
+from supervisor.core.messages._labels import label
+from supervisor.core.messages.truncate import duration, one_line
 from supervisor.core.model.actions import Action
+from supervisor.core.model.condition import Condition
 from supervisor.core.model.observation import Observation
 from supervisor.core.policy.case import Case
 
@@ -25,27 +33,49 @@ def pending(case: Case) -> bool:
     return missing and 0 <= waited < LINGER_S
 
 
-def tell(case: Case) -> tuple[Action, ...]:
-    """A copy that has been behind for too long, and the all-clear after it."""
-    told: tuple[Action, ...] = ()
-    for kind in wanted(case.config):
-        report = case.observation.copies.get(kind)
-        if report is None:
+def behind(case: Case) -> Iterator[Condition]:
+    """The newest checkpoint has been in one place only for too long."""
+    for kind, report in _reports(case):
+        if not _is_overdue(case, kind, report):
             continue
-        limit = 60 * settings_of(case.config, kind).alert_minutes
-        if case.history.state.final and case.local and report.tries > 1:  # its container may exit soon
-            limit = 0
-        # A script may have deleted the only checkpoint while it was being copied.
-        deleted = (
-            report.trouble is Trouble.SOURCE
-            and case.observation.resume
-            and not _is_behind(case.observation, kind)
+        name, waited = label("replica", kind), duration(case.now - report.behind_since)
+        reason = Message("alert.replica_behind", destination=report.where or name, time=waited)
+        why = aside(label("trouble", report.trouble or Trouble.BEHIND), one_line(report.text, 500))
+        cause = Message("alert.replica_cause", cause=why)
+        yield Condition(
+            kind="replica_behind",
+            reason=reason,
+            advice=cause,
+            severity="info",
+            key=warnings.copy_key(kind, report.behind_since),
+            place=f"{int(report.behind_since)}-r{len(case.history.faults)}",
+            title=Message("alert.replica_behind_title", replica=name),
+            lines=[reason, cause, Message("alert.replica_retry", newest=warnings.copied(report))],
         )
-        if not deleted and report.behind_since and case.now - report.behind_since >= limit:
-            told += case.tell(warnings.copy_behind(case.history, kind, report, case.now))
-        elif warnings.copy_key(kind, report.was_behind_since) in case.history.open_keys:
-            told += case.tell(warnings.copy_back(case.history, kind, report))
-    return told
+
+
+def all_clears(case: Case) -> Iterator[Action]:
+    for kind, report in _reports(case):
+        told = warnings.copy_key(kind, report.was_behind_since) in case.history.open_keys
+        if told and not _is_overdue(case, kind, report):
+            yield from case.tell(warnings.copy_back(case.history, kind, report))
+
+
+def _reports(case: Case) -> Iterator[tuple[Kind, Report]]:
+    return ((kind, report) for kind in wanted(case.config) if (report := case.observation.copies.get(kind)))
+
+
+def _is_overdue(case: Case, kind: Kind, report: Report) -> bool:
+    limit = 60 * settings_of(case.config, kind).alert_minutes
+    if case.history.state.final and case.local and report.tries > 1:  # its container may exit soon
+        limit = 0
+    # A script may have deleted the only checkpoint while it was being copied.
+    deleted = (
+        report.trouble is Trouble.SOURCE
+        and case.observation.resume
+        and not _is_behind(case.observation, kind)
+    )
+    return bool(not deleted and report.behind_since and case.now - report.behind_since >= limit)
 
 
 def _is_behind(observation: Observation, kind: Kind) -> bool:

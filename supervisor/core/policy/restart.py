@@ -6,8 +6,7 @@ from contract.journaling.outage import outage
 from contract.messages import Message, code_of, join
 from contract.snapshots._preservation import Ending
 from contract.states import JobState, RunState, VerdictKind
-from supervisor.core.alerting import failures, warnings
-from supervisor.core.alerting.resuming import lacks_variables
+from supervisor.core.alerting import failures
 from supervisor.core.detect._non_finite import KEY, last_finite
 from supervisor.core.detect.evidence import order_for
 from supervisor.core.model._capabilities import Capability, can
@@ -24,6 +23,7 @@ from supervisor.core.policy.budget import backoff, jittered, restart_at
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands._sigterm import leave_to_platform, pause_without_nodes
 from supervisor.core.policy.commands.requests import newest_checkpoint
+from supervisor.core.policy.conditions import slurm_silent
 from supervisor.core.policy.dumps import evidence_first
 from supervisor.core.policy.guards import waits_for_variables
 from supervisor.core.policy.nodes.placement import (
@@ -40,8 +40,6 @@ from supervisor.core.policy.rollback import roll_back, stop_or_go
 from supervisor.core.policy.terminate import LEAVE_S, close, end_job, ending
 
 _SUBMIT_FIRST_S = 5.0
-_TELL_SUBMIT_AFTER = 3
-_COMMAND_SUBMITS_S = 10.0  # before the alert: a `--follow` may have the variables that the supervisor lacks
 
 
 def submit_again(case: Case) -> tuple[Action, ...]:
@@ -56,23 +54,17 @@ def submit_again(case: Case) -> tuple[Action, ...]:
         alert = failures.stopped_before_start(case.history, case.config, reason)
         return (*case.tell(alert), *case.state(RunState.FAILED, reason))
     tries, failed_at = newest.submit_failures, newest.submit_failed_at
-    told: tuple[Action, ...] = ()
     again = Submit(attempt=newest.number, reason=newest.reason, exclude=newest.exclude)
     if waits_for_variables(case.history):
-        late = not (0 <= case.now - (failed_at or 0) < _COMMAND_SUBMITS_S or case.job_state.alive)
-        alert = lacks_variables(case.history, newest.number, newest.submit_failure)
-        return (again, *case.tell(alert)) if late else (again,)
-    if tries >= _TELL_SUBMIT_AFTER:
-        told = case.tell(warnings.cannot_submit(case.history, newest.number, tries, newest.submit_failure))
+        return (again,)
     policy = case.config.supervisor
     wait = backoff(tries, max(_SUBMIT_FIRST_S, policy.backoff_s), policy.backoff_max_s)
     wait = jittered(wait, f"{case.history.run} {newest.number} submission {tries}")
     if failed_at is not None and failed_at <= case.now < failed_at + wait:
         return (
-            *told,
             Wait(until=failed_at + wait, reason=Message("policy.resubmit", reason=newest.submit_failure)),
         )
-    return (*told, again)
+    return (again,)
 
 
 def submit_next(case: Case) -> tuple[Action, ...]:
@@ -167,7 +159,7 @@ def _leave(case: Case, failure: Judged) -> tuple[Action, ...]:
         case JobState.UNKNOWN | JobState.GONE:
             told: tuple[Action, ...] = ()
             if since >= case.config.monitor.unknown_alert_s:
-                told = case.tell(warnings.queue_silent(case.history, case.observation.job.reason, since))
+                told = case.alert([slurm_silent(case, since)])
             return (
                 *told,
                 Wait(

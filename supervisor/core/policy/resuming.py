@@ -1,5 +1,7 @@
 """How a custom script resumes, and when its run is stopped so that no checkpoint is lost."""
 
+from collections.abc import Iterator
+
 from ciuic_hook._programs import OBSERVED, Found
 from ciuic_hook.resume._entries import OBJECTIONS, is_resumed
 from contract.config import RunConfig
@@ -10,9 +12,11 @@ from contract.states import Cause, RunState, Source
 from supervisor.core.alerting import resuming as alerts
 from supervisor.core.detect._non_finite import last_finite
 from supervisor.core.messages._checks import acceptance, problems
+from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can, presumed
 from supervisor.core.model._context import FIRST_STEP_S, is_training
 from supervisor.core.model.actions import Action, Wait
+from supervisor.core.model.condition import Condition
 from supervisor.core.model.observation import CheckpointNote, Observation, ResumeFacts
 from supervisor.core.model.precautions import PARKING, WITHOUT
 from supervisor.core.model.signals import has_signal, signal_of
@@ -76,20 +80,41 @@ def news(history: History, observation: Observation, config: RunConfig) -> tuple
     return (ResumeMethodFound(method=method, reason=reason),) if changed else ()
 
 
-def warn(case: Case) -> tuple[Action, ...]:
-    """Alerts while the run goes on, and the all-clear."""
-    history, facts = case.history, case.observation.resume
-    told: tuple[Action, ...] = ()
-    if history.resume_method == NONE and case.config.checkpoint.without_resume == "stop":
-        if case.failure is None and alerts.NO_METHOD not in history.open_keys:
-            told += case.tell(alerts.no_method(history, _advice(case.observation, history, case.config)))
-    elif alerts.NO_METHOD in history.open_keys:
-        told += case.tell(alerts.method_found(history))
-    if facts is not None and facts.unprotected is not None:
-        told += case.tell(alerts.unprotected(history, facts.unprotected))
-    if facts is not None and facts.split is not None:
-        told += case.tell(alerts.split(history, facts.split))
-    return told
+def risks(case: Case) -> Iterator[Condition]:
+    """What would keep the run from continuing after a failure."""
+    history, facts = case.history, case.observation.resume or ResumeFacts()
+    place = "a{:04d}-g{:04d}".format(*history.at)
+    if _would_stop(case) and case.failure is None:
+        yield Condition(
+            kind="no_resume_method",
+            reason=Message("resume.no_method", why=history.resume_reason),
+            advice=_advice(case.observation, history, case.config),
+            key=alerts.NO_METHOD,
+            place=place,
+            title=Message("resume.no_method_title"),
+            asks=True,
+        )
+    if (note := facts.unprotected) is not None:
+        yield Condition(
+            kind="unprotected",
+            reason=Message("resume.unprotected", path=note.path, error=one_line(note.reason, 400)),
+            advice=Message("resume.unprotected_advice"),
+            key=f"resume:unprotected:{place}",
+            title=Message("resume.unprotected_title"),
+            asks=True,
+        )
+    if (note := facts.split) is not None:
+        reason, title = Message("resume.split_save", path=note.path), Message("resume.split_title")
+        yield Condition(kind="split_save", reason=reason, key=f"resume:split:{place}", title=title, asks=True)
+
+
+def all_clear(case: Case) -> tuple[Action, ...]:
+    over = alerts.NO_METHOD in case.history.open_keys and not _would_stop(case)
+    return case.tell(alerts.method_found(case.history)) if over else ()
+
+
+def _would_stop(case: Case) -> bool:
+    return case.history.resume_method == NONE and case.config.checkpoint.without_resume == "stop"
 
 
 def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:

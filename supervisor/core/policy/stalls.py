@@ -1,5 +1,7 @@
 """What is done about a stall: its stacks are collected once, a long one is alerted, and its end is learned."""
 
+from collections.abc import Iterator
+
 from contract.config import RunConfig
 from contract.config.sections.monitor import Monitor
 from contract.journaling._events import AlertQueued, NoticeOver
@@ -14,6 +16,7 @@ from supervisor.core.detect.timeouts import usual_of
 from supervisor.core.messages.events import summary
 from supervisor.core.model._context import Look
 from supervisor.core.model.actions import Action, TakeEvidence
+from supervisor.core.model.condition import Condition
 from supervisor.core.model.observation import Observation
 from supervisor.core.policy.case import Case
 
@@ -63,18 +66,11 @@ def _longest_s(stall: Notice, observation: Observation) -> float:
 
 
 def respond(case: Case) -> tuple[Action, ...]:
-    """The dump and the alert of a stall that lasts, or the all-clear of one that was alerted."""
+    """The dump of a stall that lasts, or the all-clear of one that was alerted."""
     history, stall = case.history, case.history.open_stall
     told = [item for item in history.stalls if item.over is not None and item.key in history.open_keys]
     actions = tuple(action for item in told for action in case.tell(_all_clear(history, item)))
-    if stall is None or case.verdict.kind is not VerdictKind.STALLED:
-        return actions
-    limits = case.verdict.limits
-    if limits["stalled_s"] > limits["limit_s"] + _ALERT_SHARE * (
-        case.config.monitor.grace_s or Monitor().grace_s
-    ):
-        actions += case.tell(_alert(case, stall))
-    return (*actions, *_dump(case, stall))
+    return (*actions, *_dump(case, stall)) if stall and case.verdict.kind is VerdictKind.STALLED else actions
 
 
 def _dump(case: Case, stall: Notice) -> tuple[Action, ...]:
@@ -98,15 +94,20 @@ def _all_clear(history: History, stall: Notice) -> AlertQueued:
     )
 
 
-def _alert(case: Case, stall: Notice) -> AlertQueued:
-    evidence = stall_evidence(case.history)
-    return build_alert(
-        case.history,
-        key=stall.key,
+def lasting(case: Case) -> Iterator[Condition]:
+    stall, verdict, evidence = case.history.open_stall, case.verdict, stall_evidence(case.history)
+    if stall is None or verdict.kind is not VerdictKind.STALLED:
+        return
+    grace_s = case.config.monitor.grace_s or Monitor().grace_s
+    due = verdict.limits["stalled_s"] > verdict.limits["limit_s"] + _ALERT_SHARE * grace_s
+    yield Condition(
+        kind="stalled",
+        reason=verdict.reason,
+        key=stall.key if due else "",
         place=f"s{stall.seen.step}",
         title=Message("stall.title"),
         lines=[
-            case.verdict.reason,
+            verdict.reason,
             Message("alert.stacks", summary=summary(evidence.digest)) if evidence and evidence.digest else "",
             Message("event.evidence", path=evidence.path) if evidence else "",
         ],

@@ -4,13 +4,15 @@ import { el, put } from "./dom.js";
 import { Fleet } from "./fleet.js";
 import { Live } from "./live.js";
 import { Run } from "./run.js";
-import { length, loadWords, otherLanguage, say, zone } from "./words.js";
+import { length, loadWords, moment, otherLanguage, say, zone } from "./words.js";
 
 const LATE_S = 15;
 const place = document.getElementById("view");
 let live = null;
 let view = null;
+let changed = null;
 let held = false;
+const frozen = new Map(); // run → its picture, while updates are paused
 
 function named(text) {
   try { return decodeURIComponent(text); } catch { return text; }
@@ -18,13 +20,14 @@ function named(text) {
 
 function route() {
   const run = named(location.hash.replace(/^#\/?/, ""));
+  if (held && live?.picture) frozen.set(live.run, live);
   live?.close();
   view = run ? new Run(run) : new Fleet();
   place.replaceChildren(el("p", { class: "dim" }, say("loading")));
   document.title = run ? `${run} · ciuic` : "ciuic";
   const mine = view;
   let shown = false;
-  live = new Live(run, (picture, keys) => {
+  changed = (picture, keys) => {
     if (mine !== view) return;
     if (picture && !run && !shown && location.hash === "" && mine.only(picture)) {
       location.replace(`#/${encodeURIComponent(mine.only(picture))}`);
@@ -35,21 +38,23 @@ function route() {
       shown = true;
       keys = null;
     }
-    if (shown && !held) mine.update(picture, keys);
+    if (shown) mine.update(picture, keys);
     if (!shown && live.status === "missing") place.replaceChildren(el("p", {}, say("no-such-run", { run })), el("p", {}, el("a", { href: "#/" }, say("all-runs"))));
     age();
-  });
-  age();
+  };
+  live = frozen.get(run) || new Live(run, changed, held);
+  changed(live.picture, null);
 }
 
 // The header says how old the picture is, in words when that matters.
 function age() {
   const seconds = live.age();
   const old = seconds !== null && seconds > LATE_S;
-  const status = live.status === "live" && old ? "late" : live.status;
+  const status = held && live.picture ? "paused" : live.status === "live" && old ? "late" : live.status;
   const texts = {
     loading: () => say("loading"),
     live: () => say("live", { age: length(Math.round(seconds)) }),
+    paused: () => say("paused", { at: moment(live.of) }),
     late: () => say("late", { age: length(seconds) }),
     gone: () => (seconds === null ? say("loading") : say("gone", { age: length(seconds) })),
     denied: () => say("denied"),
@@ -74,7 +79,13 @@ function furniture() {
 function hold() {
   held = !held;
   furniture();
-  if (!held && live.picture) view.update(live.picture, null);
+  frozen.clear();
+  if (held) live.hold();
+  else {
+    live.close();
+    live = view.live = new Live(live.run, changed, false, live);
+  }
+  age();
 }
 
 function keys(event) {

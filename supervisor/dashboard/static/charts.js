@@ -1,6 +1,6 @@
 // The report's charts, drawn where the numbers change: the same buckets, the same style sheet, one cursor for all of them.
 
-import { el, put, svg } from "./dom.js";
+import { el, put, redraw, svg } from "./dom.js";
 import { colon, number, say, whole } from "./words.js";
 
 const WIDTH = 1000;
@@ -21,7 +21,7 @@ const CHARTS = [
 
 export class Charts {
   constructor() {
-    this.span = null; // [from, to] steps; null: the whole run
+    this.span = null; // gives [from, to] steps; null: the whole run
     this.cursor = null; // step
     this.drawn = [];
   }
@@ -30,7 +30,7 @@ export class Charts {
     this.note = el("p", { class: "dim" });
     this.buttons = el("p", { class: "spans" },
       el("button", { type: "button", onclick: () => this.look(null) }, say("whole-run")), " ",
-      el("button", { type: "button", onclick: () => this.look(this.tenth()) }, say("last-part")), " ",
+      el("button", { type: "button", onclick: () => this.look(() => this.tenth()) }, say("last-part")), " ",
       el("span", { class: "dim" }, say("narrower")));
     this.place = el("div", { class: "charts" });
     this.constants = el("p", { class: "constants" });
@@ -87,13 +87,12 @@ export class Charts {
 
   chart(key, lines, zero) {
     const values = el("span", { class: "values", "aria-live": "polite" });
-    const keys = lines.filter(([name, , label]) => label && Object.keys(this.series(name)).length)
-      .map(([, style, label]) => el("span", { class: `key ${style}` }, say(label)));
+    const keys = el("span");
     const drawing = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
     const plot = el("div", { class: "plot", tabindex: 0, role: "group", "aria-label": say(key) }, drawing);
     const left = el("div", { class: "left" });
     const below = el("div", { class: "below" });
-    const chart = { key, lines, zero, values, drawing, plot, left, below };
+    const chart = { key, lines, zero, keys, values, drawing, plot, left, below };
     this.listen(plot);
     chart.figure = el("figure", { "data-chart": key }, el("figcaption", {}, say(key), " ", keys, " ", values), el("div", { class: "frame" }, left, plot, below));
     return chart;
@@ -117,7 +116,8 @@ export class Charts {
     plot.addEventListener("pointerup", (event) => {
       const to = at(event);
       const [low, high] = this.range();
-      if (from !== null && Math.abs(to - from) > (high - low) / 100) this.look([Math.max(0, Math.min(from, to)), Math.max(from, to)]);
+      const span = [Math.max(0, Math.min(from, to)), Math.max(from, to)];
+      if (from !== null && Math.abs(to - from) > (high - low) / 100) this.look(() => span);
       from = null;
     });
     plot.addEventListener("dblclick", () => this.look(null));
@@ -134,7 +134,7 @@ export class Charts {
   }
 
   range() {
-    return this.span || [0, this.last()];
+    return this.span?.() || [0, this.last()];
   }
 
   draw() {
@@ -145,7 +145,9 @@ export class Charts {
       const shown = chart.lines.map(([name, style]) => ({ style, points: this.points(name, low, high) })).filter((line) => line.points.length);
       const up = vertical(shown, chart.zero);
       const parts = [resumed(marks, across)];
-      for (const line of shown) parts.push(...curve(line, across, up));
+      for (const line of shown.flatMap((item) => pieces(item, marks))) parts.push(...curve(line, across, up));
+      const named = chart.lines.filter(([name, , title]) => title && Object.keys(this.series(name)).length);
+      redraw(chart.keys, named, () => named.map(([, style, title]) => el("span", { class: `key ${style}` }, say(title))));
       if (chart.key === "loss") {
         const broken = Object.keys(this.curves.broken || {}).map((key) => `M${place(across, key * this.curves.width)} 0v6`).join("");
         if (broken) parts.push(svg("path", { d: broken, class: "bad-mark" }));
@@ -235,6 +237,17 @@ function ticks(scale, about) {
   const step = [1, 2, 5, 10].map((factor) => unit * factor).find((item) => item >= rough * 0.999);
   const found = [];
   for (let tick = Math.ceil(scale.low / step); tick <= Math.floor(scale.high / step); tick++) found.push(tick * step);
+  return found;
+}
+
+// The repeated steps of each resume are a curve of their own.
+function pieces(line, resumes) {
+  if (line.style !== "again") return [line];
+  const found = [];
+  line.points.forEach((point, at) => {
+    if (!at || resumes.some((step) => line.points[at - 1][0] <= step && step < point[0])) found.push({ style: line.style, points: [] });
+    found.at(-1).points.push(point);
+  });
   return found;
 }
 

@@ -27,6 +27,18 @@ export function table(titles, rows, kind = "sentences", numbers = [], text = -1)
     el("table", { class: kind }, el("thead", {}, line("th", titles)), el("tbody", {}, rows.map((row) => line("td", row)))));
 }
 
+// A sentence whose commands stand in backticks.
+export function prose(text) {
+  return text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
+}
+
+// Children that change only when their `source` does.
+export function redraw(node, source, make) {
+  const key = JSON.stringify(source);
+  if (node.drawnFrom !== key) node.replaceChildren(...make());
+  node.drawnFrom = key;
+}
+
 // Text that changes only when it differs, so that a reader's selection and a screen reader are left alone.
 export function put(node, text) {
   if (node.textContent !== text) node.textContent = text;

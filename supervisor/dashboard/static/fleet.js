@@ -1,15 +1,16 @@
 // All runs, one line each, those that need a person first.
 
-import { el, put } from "./dom.js";
-import { headline, length, number, pick, say, size, state, whole } from "./words.js";
+import { el, put, redraw } from "./dom.js";
+import { headline, isUrgent, length, number, pick, say, size, state, whole } from "./words.js";
 
 const GROUPS = ["needs", "bad", "acting", "watch", "ok", "waiting", "done"];
 const TITLES = ["state", "for", "run", "step", "left", "progress", "tokens-per-s", "checkpoint", "faults", "reason"];
 const AT = Object.fromEntries(TITLES.map((title, at) => [title, at]));
-const LABELLED = ["for", "left", "progress", "tokens-per-s", "checkpoint", "faults"];
+const LABELLED = ["for", "step", "left", "progress", "tokens-per-s", "checkpoint", "faults"];
 const OLD_S = 30; // a look that is older is told
 const MOST_ROWS = 200;
 const OVER_ROWS = 10; // of runs that are over, unless they are asked for
+const asked = { group: "", text: "" }; // it outlasts a visit to a run
 
 // On a phone what is not told takes no place.
 function fillIn(cell, text) {
@@ -19,8 +20,6 @@ function fillIn(cell, text) {
 
 export class Fleet {
   constructor() {
-    this.group = "";
-    this.text = "";
     this.rows = new Map();
   }
 
@@ -33,7 +32,7 @@ export class Fleet {
   make(live) {
     this.live = live;
     this.tiles = new Map(GROUPS.map((group) => [group, this.tile(group)]));
-    this.filter = el("input", { type: "search", "aria-label": say("filter"), placeholder: say("filter"), oninput: () => this.narrow() });
+    this.filter = el("input", { type: "search", value: asked.text, "aria-label": say("filter"), placeholder: say("filter"), oninput: () => this.narrow() });
     this.body = el("tbody");
     this.nothing = el("p", { class: "dim" });
     return [
@@ -47,18 +46,18 @@ export class Fleet {
 
   tile(group) {
     const count = el("b", {}, "0");
-    const button = el("button", { type: "button", class: `tile ${group}`, "aria-pressed": "false", onclick: () => this.choose(group) }, count, el("span", {}, say(`group-${group}`)));
+    const button = el("button", { type: "button", class: `tile ${group}`, "aria-pressed": String(group === asked.group), onclick: () => this.choose(group) }, count, el("span", {}, say(`group-${group}`)));
     return { button, count };
   }
 
   choose(group) {
-    this.group = this.group === group ? "" : group;
-    for (const [name, tile] of this.tiles) tile.button.setAttribute("aria-pressed", String(name === this.group));
+    asked.group = asked.group === group ? "" : group;
+    for (const [name, tile] of this.tiles) tile.button.setAttribute("aria-pressed", String(name === asked.group));
     this.update(this.live.picture);
   }
 
   narrow() {
-    this.text = this.filter.value.trim().toLowerCase();
+    asked.text = this.filter.value.trim().toLowerCase();
     this.update(this.live.picture);
   }
 
@@ -66,14 +65,14 @@ export class Fleet {
     const all = Object.entries(picture.rows || {});
     const matching = all.filter(([name, row]) => this.matches(name, row));
     for (const [group, tile] of this.tiles) this.count(tile, matching.filter(([, row]) => row.group === group).length);
-    const found = matching.filter(([, row]) => !this.group || row.group === this.group);
+    const found = matching.filter(([, row]) => !asked.group || row.group === asked.group);
     const place = (row) => GROUPS.indexOf(row.group);
     found.sort(([one, a], [other, b]) => place(a) - place(b) || (b.since || 0) - (a.since || 0) || (one < other ? -1 : 1));
     let over = 0;
-    const shown = found.filter(([, row]) => row.group !== "done" || this.group === "done" || this.text || ++over <= OVER_ROWS).slice(0, MOST_ROWS);
+    const shown = found.filter(([, row]) => row.group !== "done" || asked.group === "done" || asked.text || ++over <= OVER_ROWS).slice(0, MOST_ROWS);
     this.draw(shown);
     const left = found.length - shown.length;
-    put(this.nothing, all.length === 0 ? say("no-runs") : left ? say("shown-of", { count: shown.length, total: found.length }) : "");
+    put(this.nothing, all.length === 0 ? say("no-runs") : found.length === 0 ? say("no-match") : left ? say("shown-of", { count: shown.length, total: found.length }) : "");
     this.tick(this.live);
   }
 
@@ -83,8 +82,8 @@ export class Fleet {
   }
 
   matches(name, row) {
-    const text = `${name} ${(row.reason || []).join(" ")} ${headline(row)} ${state(row.state)}`.toLowerCase();
-    return text.includes(this.text);
+    const text = `${name} ${[row.reason, row.conditions.map(([, reason]) => reason)].flat(2).join(" ")} ${headline(row)} ${state(row.state)}`.toLowerCase();
+    return text.includes(asked.text);
   }
 
   draw(shown) {
@@ -136,7 +135,10 @@ export class Fleet {
       fillIn(cells[AT.for], row.since ? length(since(row.since)) : "-");
       fillIn(cells[AT.progress], row.moved_at && !over ? say("ago", { age: length(since(row.moved_at)) }) : "-");
       const old = !over && row.seen_at && since(row.seen_at) > OLD_S ? ` (${say("seen", { age: length(since(row.seen_at)) })})` : "";
-      put(cells[AT.reason], pick(row.reason) + old);
+      const conditions = row.conditions.filter(([severity]) => severity !== "note");
+      redraw(cells[AT.reason], [row.reason, old, conditions], () => [
+        pick(row.reason) + old, ...conditions.map(([severity, reason]) => el("p", { class: `condition ${isUrgent(severity) ? "note" : "dim"}` }, pick(reason))),
+      ]);
     }
   }
 

@@ -6,18 +6,19 @@ const FIRST_WAIT_MS = 1000;
 const LONGEST_WAIT_MS = 10000;
 
 export class Live {
-  // `changed(picture, keys)`: keys of the picture that are new, null for all of them.
-  constructor(run, changed) {
+  // `changed(picture, keys)`: keys of the picture that are new, null for all of them. `held`: it is fetched only once.
+  // The picture of the one `before` stays until the first answer.
+  constructor(run, changed, held, before) {
     this.run = run;
     this.changed = changed;
-    this.picture = null;
+    this.picture = before?.picture ?? null;
     this.status = "loading"; // loading, live, gone, denied, missing
-    this.of = null; // when that was seen which the picture shows, supervisor's clock
-    this.offset = 0; // supervisor's clock less ours
+    this.of = before?.of ?? null; // when that was seen which the picture shows, supervisor's clock
+    this.offset = before?.offset ?? 0; // supervisor's clock less ours
     this.heardAt = 0;
     this.waitMs = FIRST_WAIT_MS;
     this.closed = false;
-    this.held = false;
+    this.heldAt = held ? Date.now() : null;
     this.watch = setInterval(() => this.check(), 1000);
     this.begin();
   }
@@ -28,7 +29,13 @@ export class Live {
   }
 
   now() {
-    return Date.now() / 1000 + this.offset;
+    return (this.heldAt ?? Date.now()) / 1000 + this.offset;
+  }
+
+  // The picture and its clock stand still from now on.
+  hold() {
+    this.heldAt = Date.now();
+    this.stream?.close();
   }
 
   close() {
@@ -45,10 +52,11 @@ export class Live {
       if (answer.status === 403 || answer.status === 404) this.status = answer.status === 403 ? "denied" : "missing";
       if (!answer.ok) throw new Error(String(answer.status));
       const found = await answer.json();
+      if (this.closed || (this.heldAt && this.picture)) return;
       this.picture = found.picture;
       this.hear(found);
       this.changed(this.picture, null);
-      this.follow(found.version, query);
+      if (!this.heldAt) this.follow(found.version, query);
     } catch {
       this.lost();
     }
@@ -77,7 +85,7 @@ export class Live {
   }
 
   lost() {
-    if (this.closed) return;
+    if (this.closed || (this.heldAt && this.picture)) return;
     if (this.status !== "denied" && this.status !== "missing") this.status = "gone";
     this.changed(this.picture, []);
     setTimeout(() => this.closed || this.begin(), this.waitMs);

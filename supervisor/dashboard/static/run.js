@@ -1,11 +1,11 @@
 // One run: what it is at and what comes next, its life, curves, ranks, and what has happened.
 
 import { Charts } from "./charts.js";
-import { el, put, table } from "./dom.js";
+import { el, prose, put, redraw, table } from "./dom.js";
 import { lifeStrip } from "./life.js";
 import { Ranks } from "./ranks.js";
 import { Track } from "./track.js";
-import { cause, colon, failure, headline, length, moment, number, phase, pick, say, size, whole } from "./words.js";
+import { cause, colon, failure, headline, isUrgent, length, moment, number, phase, pick, say, size, whole } from "./words.js";
 
 const OPEN_INCIDENTS = 5; // older ones are collapsed, to keep the charts in view
 const REDRAW_S = 5; // what moves by itself: the end of the strip
@@ -58,8 +58,8 @@ export class Run {
 
   // The first thing that somebody reads at night. Made once: what has the focus must not go with each step.
   makeBar() {
-    const command = `ciuic explain ${this.name}`;
-    const copy = el("button", { type: "button", onclick: () => this.copy(copy, command) }, say("copy"));
+    const command = (this.command = el("code"));
+    const copy = el("button", { type: "button", onclick: () => this.copy(copy, command.textContent) }, say("copy"));
     const said = (this.said = Object.fromEntries(["word", "since", "reason", "next", "countdown"].map((key) => [key, el("span")])));
     this.evidence = el("ul");
     this.output = el("pre", { tabindex: 0 });
@@ -70,7 +70,7 @@ export class Run {
       el("p", { class: "word" }, el("b", {}, said.word), " ", said.since),
       el("p", { class: "reason" }, said.reason), this.notes,
       el("p", {}, el("b", {}, `${say("next")}${colon()}`), said.next, " ", said.countdown),
-      this.proof, el("p", { class: "command" }, el("code", {}, command), " ", copy),
+      this.proof, el("p", { class: "command" }, command, " ", copy),
     ];
   }
 
@@ -80,14 +80,17 @@ export class Run {
     put(this.said.word, headline(head));
     this.since = head.since;
     put(this.said.reason, pick(head.reason));
-    put(this.said.next, pick(head.next));
+    redraw(this.said.next, head.next, () => prose(pick(head.next)));
+    put(this.command, head.command);
     this.proof.hidden = !head.evidence?.length && !head.output?.length;
     this.output.hidden = !head.output?.length;
     put(this.output, (head.output || []).join("\n"));
     const printed = (head.output || []).map((line) => line.trim().replace(/\s+/g, " ").replace(/ …$/, ""));
     const isPrinted = (line) => printed.some((start) => line === start || (line.endsWith(" …") && start && line.startsWith(start)));
     this.evidence.replaceChildren(...(head.evidence || []).map(pick).filter((line) => !isPrinted(line)).map((line) => el("li", {}, line)));
-    this.notes.replaceChildren(...(head.notes || []).map((note) => el("p", { class: "note" }, pick(note))));
+    const notes = [...head.conditions, ...head.notes.map((note) => ["warning", note])];
+    redraw(this.notes, [notes, head.next], () => notes.map(([severity, reason, advice]) =>
+      el("p", { class: `condition ${isUrgent(severity) ? "note" : "dim"}` }, pick(reason), !pick(advice).includes(pick(head.next)) && pick(advice) ? el("small", {}, prose(pick(advice))) : null)));
   }
 
   async copy(button, text) {
@@ -135,12 +138,12 @@ export class Run {
   stacks(place, found) {
     if (!found?.groups?.length) return place.replaceChildren();
     const rows = found.groups.map(([count, ranks, doing, where, word, stopped]) => [String(count), ranks, `${doing || phase(word)}${stopped ? ` (${say("doing-z")})` : ""}`, where]);
-    place.replaceChildren(el("h2", {}, say("stacks")), el("p", { class: "dim" }, say("stacks-of", { name: found.of })), table([say("ranks"), say("rank"), say("doing"), say("where")], rows, "figures", [0]));
+    place.replaceChildren(el("h2", {}, say("stacks")), el("p", { class: "dim" }, say(found.stall ? "stacks-of-stall" : "stacks-of", { name: found.of })), table([say("ranks"), say("rank"), say("doing"), say("where")], rows, "figures", [0]));
   }
 
   incidents(place, found, total) {
     const rows = Object.entries(found).reverse().map(([name, item]) => [
-      moment(item.at), name, failure(item), whole(item.step), length(item.detect_s), length(item.restart_s), whole(item.repeated), cost(item), this.incident(name, item),
+      moment(item.at), name, failure(item), whole(item.step), length(item.detection_s), length(item.restart_s), whole(item.repeated_steps), cost(item), this.incident(name, item),
     ]);
     const titles = ["at", "start", "state", "step", "detected", "restarted", "repeated", "lost", "reason"].map((key) => say(key));
     const list = (part) => table(titles, part, "sentences", [3, 4, 5, 6, 7], 8);
@@ -162,12 +165,12 @@ export class Run {
     const more = lines.length ? el("details", { open: this.open.has(name), ontoggle: (event) => this.open[event.target.open ? "add" : "delete"](name) },
       el("summary", {}, say("lines")), el("pre", {}, lines.join("\n"))) : null;
     return el("div", {}, el("div", {}, pick(item.reason)), who ? el("div", { class: "dim" }, `${say("suspects")}${colon()}${who}`) : null,
-      item.resumed ? el("div", { class: "dim" }, pick(item.resumed)) : null, more,
+      item.recovery ? el("div", { class: "dim" }, pick(item.recovery)) : null, more,
       item.evidence ? el("small", {}, `${say("evidence")}${colon()}${item.evidence}`) : null);
   }
 
   notices(place, found) {
-    const rows = Object.entries(found).sort(([, a], [, b]) => b.at - a.at).map(([key, item]) => [moment(item.at), cause(key), whole(item.step), `${pick(item.reason)} ${item.over_at ? `→ ${pick(item.over)}` : `(${say("lasting")})`}`]);
+    const rows = Object.entries(found).sort(([, a], [, b]) => b.at - a.at).map(([key, item]) => [moment(item.at), cause(key), whole(item.step), `${pick(item.reason)} ${item.over_at ? `→ ${pick(item.over)}` : item.lasts ? `(${say("lasting")})` : ""}`]);
     place.replaceChildren(...(rows.length ? [el("h2", {}, say("notices")), table([say("at"), say("state"), say("step"), say("reason")], rows, "sentences", [2], 3)] : []));
   }
 
@@ -192,6 +195,7 @@ export class Run {
 }
 
 function cost(item) {
+  if (item.counted_with) return say("counted-with", { name: item.counted_with.join(".") });
   return typeof item.lost_s === "number" ? say(item.lost_known ? "cost" : "cost-at-least", { seconds: item.lost_s.toFixed(1) }) : "-";
 }
 

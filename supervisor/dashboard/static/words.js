@@ -54,6 +54,8 @@ export function headline({ state: key, group, verdict: found }) {
   return `${sign} ${state(key)}${trouble && ` · ${trouble}`}`;
 }
 
+export const isUrgent = (severity) => severity === "critical" || severity === "warning";
+
 // Nodes × ranks on each; where they do not divide, both counts.
 export function size({ nodes, ranks }) {
   if (!nodes || !ranks) return "";

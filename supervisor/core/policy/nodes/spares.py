@@ -1,13 +1,14 @@
 """Spares never keep a job from starting; a job that gets fewer than it asked for says so, once."""
 
-from contract.journaling._events import AlertQueued
+from collections.abc import Iterator
+
 from contract.journaling.history import AttemptHistory
 from contract.messages import Message
 from contract.slurm_reasons import depends_on_size, is_provisional
 from contract.states import JobState
-from supervisor.core.alerting.alert import build_alert
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.actions import Action, DropSpares
+from supervisor.core.model.condition import Condition
 from supervisor.core.policy.case import Case
 
 _SETTLE_S = 120.0  # two rounds of Slurm's main scheduler
@@ -15,18 +16,26 @@ _SETTLE_S = 120.0  # two rounds of Slurm's main scheduler
 
 def manage_spares(case: Case, attempt: AttemptHistory) -> tuple[Action, ...]:
     """A request for a range of nodes covers busy and broken ones. Against most limits Slurm counts its upper end."""
-    job, wanted = case.observation.job, case.config.job.spare_nodes
-    if case.local or not wanted or not case.seen or case.config.supervisor.observe_only:
+    if not (_wants_spares(case) and _limited(case)):
         return ()
-    if _limited(case):
-        reason = Message("limits.spares_dropped", reason=one_line(job.reason, 400))
-        told = case.tell(_alert(case, attempt, reason))
-        return (DropSpares(attempt=attempt.number, reason=reason), *told) if told else ()
+    reason = Message("limits.spares_dropped", reason=one_line(case.observation.job.reason, 400))
+    told = case.alert([_condition(attempt.number, reason)])
+    return (DropSpares(attempt=attempt.number, reason=reason), *told) if told else ()
+
+
+def missing(case: Case) -> Iterator[Condition]:
+    job, wanted = case.observation.job, case.config.job.spare_nodes
     spares = len(job.nodes) - case.config.job.nodes
-    untroubled = case.history.open_failure is None and case.observation.generation == 1
-    if job.state is JobState.RUNNING and untroubled and case.verdict.trains and 0 <= spares < wanted:
-        return case.tell(_alert(case, attempt, Message("limits.spares_missing", have=spares, wanted=wanted)))
-    return ()
+    untroubled = (
+        case.history.open_failure is None and case.observation.generation == 1 and case.verdict.trains
+    )
+    if _wants_spares(case) and job.state is JobState.RUNNING and untroubled and 0 <= spares < wanted:
+        yield _condition(case.history.at[0], Message("limits.spares_missing", have=spares, wanted=wanted))
+
+
+def _wants_spares(case: Case) -> bool:
+    config = case.config
+    return bool(config.job.spare_nodes) and case.seen and not (case.local or config.supervisor.observe_only)
 
 
 def reason_may_change(case: Case, attempt: AttemptHistory) -> bool:
@@ -41,12 +50,12 @@ def _limited(case: Case) -> bool:
     return job.state in {JobState.PENDING, JobState.HELD} and depends_on_size(job.reason)
 
 
-def _alert(case: Case, attempt: AttemptHistory, line: str) -> AlertQueued:
-    return build_alert(
-        case.history,
-        key=f"spares:{attempt.number}",
-        place=f"a{attempt.number:04d}",
+def _condition(attempt: int, reason: str) -> Condition:
+    return Condition(
+        kind="spares_missing",
+        reason=reason,
         severity="info",
+        key=f"spares:{attempt}",
+        place=f"a{attempt:04d}",
         title=Message("limits.spares_title"),
-        lines=[line],
     )

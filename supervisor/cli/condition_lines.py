@@ -1,0 +1,48 @@
+"""A run's conditions as lines of `--follow`. It shares the terminal with the program, so it leaves out notes."""
+
+import re
+from collections import deque
+from collections.abc import Sequence
+
+from contract.messages import join
+from supervisor.core.messages.truncate import one_line
+from supervisor.core.model.condition import Condition
+from supervisor.view.run_view import RunView
+
+_LINE_BYTES, _COMPARED, _KEPT_LINES = 2000, 200, 200
+
+
+class ConditionLines:
+    """Each is said once, unless the line of an event has said it. Those that last are said at the end."""
+
+    def __init__(self) -> None:
+        self._known: set[tuple[str, str]] = set()
+        self._new: list[Condition] = []
+        self._said: deque[str] = deque(maxlen=_KEPT_LINES)
+
+    def note(self, view: RunView) -> None:
+        for item in view.conditions:
+            name = (item.kind, item.key or re.sub(r"\d+", "", item.reason))
+            noticed = view.verdict.told and item.reason == view.verdict.reason  # an event, with other figures
+            if not (name in self._known or item.lasting or item.severity == "note" or noticed):
+                self._new.append(item)
+            self._known.add(name)
+
+    def after(self, news: Sequence[str]) -> list[str]:
+        """The lines of events, and then those of the new conditions."""
+        self._said.extend(one_line(line, _LINE_BYTES) for line in news)
+        new, self._new = self._new, []
+        return [*news, *(_line(item) for item in new if not self._was_said(item))]
+
+    def at_end(self, view: RunView) -> list[str]:
+        self.note(view)
+        lasting = (item for item in view.conditions if item.lasting and item.reason not in view.reason)
+        return [*self.after(()), *(one_line(item.reason, _LINE_BYTES) for item in lasting)]
+
+    def _was_said(self, item: Condition) -> bool:
+        texts = [one_line(text, _LINE_BYTES)[:_COMPARED] for text in (item.reason, *item.lines[:1])]
+        return any(text in line for text in texts for line in self._said)
+
+
+def _line(item: Condition) -> str:
+    return join([one_line(item.reason, _LINE_BYTES), item.advice], "lines")
