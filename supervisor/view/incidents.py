@@ -55,7 +55,7 @@ def _with_cost(view: RunView, record: Incident, cost: FaultCost) -> Incident:
         "detection_s": round(cost.detect_s, 3),
         "restart_s": round(cost.restart_s, 3) if restarted else None,
         "repeated_steps": cost.repeated_steps,
-        "lost_s": seconds_lost(cost),
+        "lost_s": round(seconds_lost(cost), 1),
         "lost_known": cost.repeated_s is not None,
         "recovery": join(resume) or None,
     }

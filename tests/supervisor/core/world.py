@@ -10,7 +10,7 @@ from contract.config import RunConfig
 from contract.journaling import _events as ev
 from contract.journaling.encoding import decode, encode
 from contract.journaling.history import History
-from contract.journaling.replay import apply
+from contract.journaling.replay import apply, fold
 from contract.protocol.control import Control, Order, OrderKind
 from contract.protocol.exits import WorkerExit
 from contract.protocol.heartbeat import Beat, WorkerBeat
@@ -26,6 +26,7 @@ from supervisor.core.policy import notices
 from supervisor.core.policy.decide import decide
 from supervisor.core.policy.dumps import carried_out
 from supervisor.core.policy.observed_events import news, recovered
+from tests.supervisor.core import make
 
 SAVE_EVERY = 4
 
@@ -52,6 +53,20 @@ def small_config(**sections) -> RunConfig:
     for name, values in sections.items():
         base[name] = {**base.get(name, {}), **values}
     return RunConfig.model_validate(base)
+
+
+def alerts_for(past, observation=None, config=None):
+    """The alerts that a supervisor would queue now."""
+    observation, config = observation or make.seen(), config or small_config()
+    actions = decide(past, observation, judge(observation, past, config, make.NOW), config, make.NOW)
+    return [action.alert for action in actions if isinstance(action, do.Tell)]
+
+
+def submission_alert(reason):
+    failed = ev.SubmitFailed(attempt=1, reason=reason, permanent=False)
+    past = fold(make.events(*make.BEGUN[:2], failed, failed, failed))
+    [alert] = alerts_for(past, Observation(attempt=1, generation=0, job=JobLook(state=JobState.GONE)))
+    return alert
 
 
 @dataclass

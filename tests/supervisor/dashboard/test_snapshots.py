@@ -211,7 +211,8 @@ def test_a_run_that_trains_and_saves_nothing_says_so_first() -> None:
     failed = ev.SaveFailed(attempt=1, generation=1, step=9, cause="disk-full", reason="no space left")
     shown = header_of(look_at("r", history=history_of("r", 2, failed, at=1000.0)))
     assert (shown["group"], shown["verdict"]) == ("watch", "unsaved")
-    assert [("no space left" in words) for words in shown["reason"]] == [True, True]
+    [(_, reason, _)] = shown["conditions"]
+    assert [("no space left" in words) for words in reason] == [True, True]
     assert shown["since"] == 1000.0
     assert "Free space" in shown["next"][0]
 
@@ -325,6 +326,6 @@ def test_a_start_that_was_ordered_is_told_in_the_readers_language() -> None:
 def test_the_evidence_is_that_of_the_failure_in_the_headline() -> None:
     old, new = failure(lines=("old words",)), failure(generation=2, reason="killed", lines=("new words",))
     past = history_of("r", 2, old, new, ev.StateChanged(state="recovering", reason="killed"), at=1000.0)
-    told = str(header_of(replace(look_at("r"), history=past))["evidence"])
+    told = str(header_of(replace(look_at("r"), history=past))["output"])
     assert "new words" in told
     assert "old words" not in told

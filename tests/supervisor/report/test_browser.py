@@ -50,7 +50,10 @@ def test_it_opens_without_a_network_and_draws(root, tmp_path, browser, width) ->
     constant = text("report.micro", "zh") + text("view.colon", "zh") + "2"
     assert view.get_by_text(constant, exact=True).is_visible(), "a value that never changes has no chart"
     assert all(box["width"] > width * 0.6 and box["height"] > 80 for box in boxes)
-    drawn = view.locator("svg path.line").evaluate_all("all => all.map(one => one.getTotalLength())")
+    drawn = view.locator("svg path.line:not(.again)").evaluate_all(
+        "all => all.map(one => one.getTotalLength())"
+    )
+    assert view.locator("svg path.line.again").count() == 5, "the repeated steps of each fault are one curve"
     assert all(length > 500 for length in drawn)
     assert len(drawn) >= 8
     assert view.evaluate("document.documentElement.scrollWidth") <= width, "nothing hangs over the edge"

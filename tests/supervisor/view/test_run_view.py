@@ -120,10 +120,13 @@ def agreed(root, run, printed):
     names = ("state", "step", "target", "faults", "effective", "saved")
     found["dashboard"] = {key: picture["head"][name] for key, name in zip(facts, names, strict=True)}
     assert found == dict.fromkeys(found, facts)
-    assert outputs["report"]["effective_time"]["ratio"] == picture["time"]["effective"] == facts["ettr"]
+    assert outputs["report"]["effective_time"]["ratio"] == facts["ettr"]
     assert len({(output["reason"], output["trouble"], output["since"]) for output in outputs.values()}) == 1
-    lost_s = outputs["report"]["effective_time"]["lost_s"]
-    assert picture["time"]["lost_s"] == (lost_s and pytest.approx(lost_s, abs=0.051))
+    incidents = outputs["explain"]["incidents"]
+    assert incidents == outputs["report"]["incidents"]
+    figures = ("failed", "at", "cause", "step", "detection_s", "restart_s", "repeated_steps", "lost_s")
+    for record, row in zip(incidents, picture["incidents"].values(), strict=True):
+        assert [record[key] for key in figures] == [row[key] for key in figures]
     check_alerts(build_view(seen), outputs, picture)
 
     series, label, live = exported([snapshot(run)], root), ("run", run.run_id), not seen.state.final

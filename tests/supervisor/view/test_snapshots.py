@@ -54,7 +54,7 @@ def test_all_outputs_name_the_tier_and_the_fallback(root, printed, tmp_path, lan
         printed(status, lang=lang),
         printed(explain, lang=lang),
         html.unescape((tmp_path / "report.html").read_text().partition("<script")[0]),
-        picture(root, run)["incidents"]["1.1"]["resumed"][list(LANGUAGES).index(lang)],
+        picture(root, run)["incidents"]["1.1"]["recovery"][list(LANGUAGES).index(lang)],
     ]
     for text in shown:
         assert localize(Message(f"recovery.tier_{tier}"), lang) in text
@@ -72,7 +72,7 @@ def test_an_old_run_has_neither_a_tier_nor_snapshots(root, printed):  # noqa: F8
     assert found["resumed"]["check"]["result"] == "unchecked"
     assert "State after the restart not checked" in printed(status)
     assert "重启后的状态未检查" in printed(status, lang="zh")
-    assert picture(root, run)["incidents"]["1.1"]["resumed"] is None
+    assert "not checked" in picture(root, run)["incidents"]["1.1"]["recovery"][0]
 
 
 @pytest.mark.parametrize(("lang", "mode", "step"), [("en", Mode.LOCAL, 123), ("zh", Mode.OFF, -1)])
@@ -89,7 +89,7 @@ def test_status_shows_the_newest_snapshot_and_what_is_wrong(root, printed, monke
     assert problem in text
     assert (localize(Message("recovery.newest", step=step, size="2.0 MB"), lang) in text) == (step > 0)
     assert problem in printed(explain, lang=lang)
-    assert problem in [note[list(LANGUAGES).index(lang)] for note in picture(root, run)["head"]["notes"]]
+    assert problem in str(picture(root, run)["head"]["conditions"])
     found = check("status", printed(status, as_json=True))["snapshots"]
     assert found["step"] == (step if step > 0 else None)
     assert [(item["mode"], item["nodes"], item["reason_code"]) for item in found["problems"]] == [

@@ -16,7 +16,7 @@ from supervisor.core.model.observation import JobLook, LogLine
 from supervisor.core.model.serialization import judgement
 from supervisor.core.model.verdict import Stop
 from tests.supervisor.core.make import NOW, exit_of, history, seen
-from tests.supervisor.core.world import small_config
+from tests.supervisor.core.world import alerts_for, small_config, submission_alert
 
 CONFIG = small_config()
 CANARY = "Canary1971"
@@ -110,13 +110,13 @@ def test_plain_text_is_withheld_wherever_a_message_nests_it():
         attempt=1, generation=1, step=9, cause=Cause.TRACEBACK, reason=f"rank 0: KeyError: {CANARY}"
     )
     built = build_alert(history(), key="k", place="", severity="info", title=stored, lines=[stored, CANARY])
-    for alert in (built, warnings.saves_failing(history(), save)):
+    for alert in (built, *alerts_for(history(save))):
         assert CANARY not in repr([alert.title, alert.text])
     assert "KeyError: …" in alert.text["en"]
 
 
 def test_slurms_words_stay():
-    assert "Invalid account" in warnings.cannot_submit(history(), 1, 3, "Invalid account").text["en"]
+    assert "Invalid account" in submission_alert("Invalid account").text["en"]
 
 
 def test_one_setting_adds_the_text_and_changes_no_receiver():

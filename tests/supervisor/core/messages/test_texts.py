@@ -21,12 +21,10 @@ from supervisor.core.messages._labels import label, labels
 from supervisor.core.messages.events import DESCRIPTIONS
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.truncate import size
-from supervisor.core.model.actions import Tell
 from supervisor.core.model.metrics_window import Curve, row_from
 from supervisor.core.model.observation import CheckpointLook, JobLook, Observation
 from supervisor.core.model.serialization import plain
 from supervisor.core.policy.budget import Stop
-from supervisor.core.policy.decide import decide
 from supervisor.core.policy.nodes.node_exclusion import suspects
 from supervisor.core.policy.observed_events import news, recovered
 from supervisor.diagnose.run import diagnose
@@ -44,7 +42,7 @@ from tests.supervisor.core.make import (
     seen,
     worker,
 )
-from tests.supervisor.core.world import World, small_config, training
+from tests.supervisor.core.world import World, alerts_for, small_config, training
 from tests.supervisor.schemas import check
 from tests.supervisor.view.outputs import status_of
 
@@ -333,9 +331,10 @@ def test_a_node_left_out_is_an_event_once_is_told_and_avoided() -> None:
     assert body == ev.NodeLeftOut(attempt=1, node="n2", reason="compared with others: loses packets")
     past = history(body)
     assert news(past, observation) == ()
-    assert told(past, observation) == ["left-out:1:n2"]
-    assert told(fold(events(warnings.left_out(past, body), at=9_500.0), past), observation) == []
-    assert "n2" in warnings.left_out(past, body).text["zh"]
+    [alert] = alerts_for(past, observation)
+    assert alert.key == "left-out:1:n2"
+    assert told(fold(events(alert, at=9_500.0), past), observation) == []
+    assert "n2" in alert.text["zh"]
     assert any("loses packets" in line for line in story(events(*BEGUN, body), "en"))
     assert list(suspects(past, small_config(job={"executor": "slurm"}), NOW)) == ["n2"]
     assert list(suspects(past, small_config(job={"executor": "slurm"}), NOW + 25 * 3600)) == []
@@ -379,12 +378,7 @@ NOT_SAVED = ev.SaveFailed(attempt=1, generation=1, step=9, cause="disk-full", re
 
 def told(past: History, observation: Observation) -> list[str]:
     """Keys of what people are told."""
-    verdict = judge(observation, past, CONFIG, NOW)
-    return [
-        action.alert.key
-        for action in decide(past, observation, verdict, CONFIG, NOW)
-        if isinstance(action, Tell)
-    ]
+    return [alert.key for alert in alerts_for(past, observation)]
 
 
 def test_a_failed_save_is_an_event_with_its_cause_once() -> None:
@@ -416,7 +410,7 @@ def test_a_failed_save_is_an_event_with_its_cause_once() -> None:
 def test_the_cause_of_a_failed_save(words: str, cause: Cause) -> None:
     (found,) = news(history(), seen(node(0, worker(0, save_error=f"rank 0: {words}")), node(1)))
     assert found.cause == cause
-    alert = warnings.saves_failing(history(found), found)
+    [alert] = alerts_for(history(found))
     for language in ("zh", "en"):
         assert localize(label("cause", cause), language) in alert.text[language]
         assert words in alert.full_text[language]
@@ -425,9 +419,7 @@ def test_the_cause_of_a_failed_save(words: str, cause: Cause) -> None:
 def test_people_are_told_of_an_episode_of_failed_saves_and_of_its_end() -> None:
     observation = seen()
     past = history(ev.CheckpointSeen(step=6, attempt=1, generation=1), NOT_SAVED)
-    (key,) = told(past, observation)
-    alert = warnings.saves_failing(past, NOT_SAVED)
-    assert key == alert.key
+    [alert] = alerts_for(past, observation)
     assert "磁盘已满" in alert.text["zh"]
     assert "最近的有效检查点在第 6 步" in alert.text["zh"]
     assert "rank 1: OSError: [Errno 28]" in alert.full_text["en"]

@@ -7,14 +7,13 @@ from contract.messages import Message, code_of, join, localize, with_codes
 from contract.protocol.evidence import NodeEvidence, WorkerEvidence, read_evidence, write_evidence
 from contract.protocol.heartbeat import UNFIT, decode, encode
 from supervisor.core.alerting.failures import failed
-from supervisor.core.alerting.warnings import cannot_submit
 from supervisor.core.detect.judge import judge
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.policy.observed_events import news
 from supervisor.notify.http import scrub
 from tests.codes import has
 from tests.supervisor.core.make import NOW, bare, failure, history, seen
-from tests.supervisor.core.world import small_config
+from tests.supervisor.core.world import small_config, submission_alert
 
 
 def test_an_agents_problem_reaches_the_verdict_and_the_journal_with_its_code():
@@ -50,7 +49,7 @@ def test_truncating_and_masking_reach_nested_arguments():
 
 
 def test_an_alert_uses_one_language_for_reasons_and_truncation_marks():
-    assert "Slurm 尚未应答" in cannot_submit(history(), 1, 3, Message("daemon.slurm_pending")).text["zh"]
+    assert "Slurm 尚未应答" in submission_alert(Message("daemon.slurm_pending")).text["zh"]
     text = failed(history(), small_config(), failure(reason="x" * 5000), "attempt", None, 2).full_text
     assert "(truncated)" in text["en"]
     assert "已截断" in text["zh"]

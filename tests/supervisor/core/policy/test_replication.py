@@ -44,6 +44,10 @@ def case(
     )
 
 
+def alerts(now: Case):
+    return (*now.alert(replication.behind(now)), *replication.all_clears(now))
+
+
 @pytest.mark.parametrize(
     ("report", "step", "settings", "expected"),
     [
@@ -81,30 +85,30 @@ def test_told_once_with_its_cause_and_again_when_it_is_over() -> None:
         text="s3://bucket/x/t/: no answer within the time limit",
     )
     early = case(behind, step=30, now=NOW + 60)
-    assert replication.tell(early) == ()
+    assert alerts(early) == ()
     late = case(behind, step=30, now=NOW + 31 * 60)
-    (told,) = replication.tell(late)
+    (told,) = alerts(late)
     assert isinstance(told, Tell)
     assert told.alert.severity == "info"
     assert "太慢，超过时限" in told.alert.text["zh"]
     assert "no answer within the time limit" in told.alert.text["en"]
     assert "The newest there is step 20" in told.alert.text["en"]
     known = replace(late, history=replace(late.history, open_keys=frozenset({told.alert.key})))
-    assert replication.tell(known) == ()
+    assert alerts(known) == ()
     back = replace(DONE, newest=(30, 1, 1), was_behind_since=NOW)
     over = case(back, step=30, now=NOW + 40 * 60)
-    assert replication.tell(over) == ()  # nobody was told that it was behind
+    assert alerts(over) == ()  # nobody was told that it was behind
     over = replace(over, history=known.history)
-    (clear,) = replication.tell(over)
+    (clear,) = alerts(over)
     assert "caught up" in clear.alert.text["en"]
     keys = frozenset({told.alert.key, clear.alert.key})
-    assert replication.tell(replace(over, history=replace(over.history, open_keys=keys))) == ()
+    assert alerts(replace(over, history=replace(over.history, open_keys=keys))) == ()
 
 
 @pytest.mark.parametrize("trouble", [item for item in Trouble if item is not Trouble.BEHIND])
 def test_each_trouble_of_a_place_is_told_in_words(trouble) -> None:
     behind = replace(DONE, behind_since=NOW, trouble=trouble, text="what it said")
-    (told,) = replication.tell(case(behind, step=30, now=NOW + 3600))
+    (told,) = alerts(case(behind, step=30, now=NOW + 3600))
     for language in ("zh", "en"):
         words = localize(label("trouble", trouble), language)
         assert words in told.alert.text[language]
@@ -115,11 +119,11 @@ def test_each_trouble_of_a_place_is_told_in_words(trouble) -> None:
 def test_a_checkpoint_that_the_script_has_deleted_is_not_behind() -> None:
     late = case(replace(DONE, behind_since=NOW, trouble=Trouble.SOURCE), step=30, now=NOW + 3600)
     seen = replace(late.observation, resume=ResumeFacts())
-    assert replication.tell(replace(late, observation=seen))
-    assert not replication.tell(replace(late, observation=replace(seen, checkpoint=None)))
+    assert alerts(replace(late, observation=seen))
+    assert not alerts(replace(late, observation=replace(seen, checkpoint=None)))
 
 
 def test_a_place_that_is_only_slow_is_told_as_that() -> None:
-    (told,) = replication.tell(case(replace(DONE, behind_since=NOW), step=30, now=NOW + 3600))
+    (told,) = alerts(case(replace(DONE, behind_since=NOW), step=30, now=NOW + 3600))
     assert Message("label.trouble_behind") in told.alert.text["en"]
     assert isinstance(told.alert, ev.AlertQueued)
