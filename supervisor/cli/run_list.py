@@ -163,9 +163,10 @@ def _why(row: Facts, lang: str, *, known: bool = False) -> str:
     alerts: Mapping[str, Any] = row.get("alerts", {})
     dull = known and not _open(row) and row["state"] in {"running", "completed", "cancelled"}
     dull = dull and row.get("reason_code") != "request.cancelled_after_failure"
+    reason = "" if dull else str(row["reason"])
     said = [
-        "" if dull else str(row["reason"]),
-        *(item["reason"] for item in beside_reason(row) if item["severity"] != "note"),
+        reason,
+        *(item["reason"] for item in beside_reason({**row, "reason": reason}) if item["severity"] != "note"),
         *request_lines(row, lang),
         *alert_notes(alerts, lang),
     ]

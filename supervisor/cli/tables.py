@@ -158,7 +158,8 @@ def condition_lines(facts: Facts, known: str = "") -> list[Text]:
     """Each condition, and below it its advice unless that is the `known` one."""
     lines = []
     for item in beside_reason(facts):
-        lines.append(Text(one_line(item["reason"], _LINE_BYTES), style=_STYLES[item["severity"]]))
+        if item["reason"]:
+            lines.append(Text(one_line(item["reason"], _LINE_BYTES), style=_STYLES[item["severity"]]))
         if item["advice"] and not (known and known in item["advice"]):
             lines.append(Text("  " + one_line(item["advice"], _LINE_BYTES - 2), style="dim"))
     return lines

@@ -17,7 +17,7 @@ from supervisor.core.model.metrics_window import CurveLook
 from supervisor.core.model.signals import has_signal
 from supervisor.dashboard.history import _verbatim, both, clean
 from supervisor.dashboard.labels import Pair, said
-from supervisor.view.labels import UNSAVED, signals_line
+from supervisor.view.labels import UNSAVED, beside_reason, signals_line
 from supervisor.view.run_view import RunView
 from supervisor.view.summary import next_line, no_action, recommendation
 
@@ -57,9 +57,8 @@ def list_row(view: RunView) -> dict[str, Any]:
         "verdict": UNSAVED if unsaved else verdict,
         "reason": both(view, view.reason),
         "conditions": [
-            [item.severity, both(view, item.reason), both(view, item.advice)]
-            for item in view.conditions
-            if item.reason not in view.reason
+            [item["severity"], both(view, item["reason"]), both(view, item["advice"])]
+            for item in beside_reason({"reason": view.reason, "conditions": map(vars, view.conditions)})
         ],
         "step": view.step,
         "target": view.target_step,

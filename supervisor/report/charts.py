@@ -1,7 +1,7 @@
 """Charts as inline SVG without a script. Labels are HTML beside it, so that they stay legible at every width."""
 
 import math
-from bisect import bisect_right
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -17,11 +17,15 @@ _LOG_FROM = 20.0  # ratio of greatest and least value
 
 @dataclass(frozen=True, kw_only=True)
 class Line:
-    """One curve: a series of the facts (columns step, low, high, mean), its label, its CSS class."""
+    """One curve: a series of the facts (columns step, low, high, mean), its label, its CSS class.
+
+    `breaks`: the steps at which it begins anew.
+    """
 
     label: str
     style: str
     series: Mapping[str, Sequence[Any]]
+    breaks: Sequence[int] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +83,7 @@ def line_chart(
     up = _vertical(lines, zero=zero)
     drawn = [
         _resumed(resumes, across),
-        *(_curve(part, across, up) for line in lines for part in _parts(line, resumes)),
+        *(_curve(part, across, up) for line in lines for part in _parts(line)),
     ]
     drawn.append(_path("".join(f"M{across.at(step)} 0v6" for step in broken), "bad-mark"))
     legend = join(*(el("span", line.label, class_=f"key {line.style}") for line in lines if line.label))
@@ -162,12 +166,9 @@ def _vertical(lines: Sequence[Line], *, zero: bool) -> Scale:
     return Scale(low=0.0 if zero and low >= 0 else low - room, high=high + room, size=HEIGHT)
 
 
-def _parts(line: Line, resumes: Sequence[int]) -> list[Line]:
-    """The repeated steps of each resume are a curve of their own."""
-    if line.style != "again":
-        return [line]
+def _parts(line: Line) -> list[Line]:
     steps = line.series["step"]
-    cuts = sorted({0, len(steps), *(bisect_right(steps, step) for step in resumes)})
+    cuts = sorted({0, len(steps), *(bisect_left(steps, step) for step in line.breaks)})
     return [
         replace(line, series={name: values[start:stop] for name, values in line.series.items()})
         for start, stop in pairwise(cuts)

@@ -165,7 +165,7 @@ def _charts(facts: Facts, language: str) -> Markup:
         for item in attempt["generations"]
         if item["first_step"]
     ]
-    broken = [item["step"] for item in metrics["not_finite"]]
+    broken, width = [item["step"] for item in metrics["not_finite"]], metrics["steps_in_bucket"]
 
     inner = [(name, name.removeprefix("lr_layer_"), name) for name in INNER if name in series]
 
@@ -177,6 +177,7 @@ def _charts(facts: Facts, language: str) -> Markup:
                 label=text(f"report.{legend}", language) if legend else "",
                 style=style,
                 series=metrics["done_again"] if name == "done_again" else series.get(name, {}),
+                breaks=[(step + 1) // width * width for step in resumes if name == "done_again"],
             )
             for name, style, legend in lines
         ]
@@ -190,7 +191,7 @@ def _charts(facts: Facts, language: str) -> Markup:
         )
 
     count = sum(item["count"] for item in metrics["not_finite"])
-    buckets = text("report.buckets", language, rows=f"{metrics['rows']:,}", width=metrics["steps_in_bucket"])
+    buckets = text("report.buckets", language, rows=f"{metrics['rows']:,}", width=width)
     return join(
         chart(
             "loss",

@@ -1,1 +1,1 @@
-"""The `RunView` that status, explain, report, dashboard and Prometheus format, and how it is loaded."""
+"""The `RunView` that status, explain, report, dashboard and Prometheus format, its incidents, and how it is loaded."""

@@ -74,8 +74,10 @@ def needs_attention(facts: Mapping[str, Any]) -> bool:
 
 
 def beside_reason(facts: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """The conditions that a run's own reason does not state."""
-    return [item for item in facts.get("conditions", ()) if item["reason"] not in facts["reason"]]
+    """The conditions. Of one that the run's own reason states, only the advice is left."""
+    found = facts.get("conditions", ())
+    found = ({**item, "reason": ""} if item["reason"] in facts["reason"] else item for item in found)
+    return [item for item in found if item["reason"] or item["advice"]]
 
 
 def state_style(state: str) -> str:

@@ -145,7 +145,7 @@ export class Charts {
       const shown = chart.lines.map(([name, style]) => ({ style, points: this.points(name, low, high) })).filter((line) => line.points.length);
       const up = vertical(shown, chart.zero);
       const parts = [resumed(marks, across)];
-      for (const line of shown.flatMap((item) => pieces(item, marks))) parts.push(...curve(line, across, up));
+      for (const line of shown.flatMap((item) => pieces(item, marks, this.curves.width))) parts.push(...curve(line, across, up));
       const named = chart.lines.filter(([name, , title]) => title && Object.keys(this.series(name)).length);
       redraw(chart.keys, named, () => named.map(([, style, title]) => el("span", { class: `key ${style}` }, say(title))));
       if (chart.key === "loss") {
@@ -241,11 +241,12 @@ function ticks(scale, about) {
 }
 
 // The repeated steps of each resume are a curve of their own.
-function pieces(line, resumes) {
+function pieces(line, resumes, width) {
   if (line.style !== "again") return [line];
+  const breaks = resumes.map((step) => Math.floor((step + 1) / width) * width);
   const found = [];
   line.points.forEach((point, at) => {
-    if (!at || resumes.some((step) => line.points[at - 1][0] <= step && step < point[0])) found.push({ style: line.style, points: [] });
+    if (!at || breaks.some((step) => line.points[at - 1][0] < step && step <= point[0])) found.push({ style: line.style, points: [] });
     found.at(-1).points.push(point);
   });
   return found;

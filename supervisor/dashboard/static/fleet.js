@@ -135,7 +135,7 @@ export class Fleet {
       fillIn(cells[AT.for], row.since ? length(since(row.since)) : "-");
       fillIn(cells[AT.progress], row.moved_at && !over ? say("ago", { age: length(since(row.moved_at)) }) : "-");
       const old = !over && row.seen_at && since(row.seen_at) > OLD_S ? ` (${say("seen", { age: length(since(row.seen_at)) })})` : "";
-      const conditions = row.conditions.filter(([severity]) => severity !== "note");
+      const conditions = row.conditions.filter(([severity, reason]) => severity !== "note" && pick(reason));
       redraw(cells[AT.reason], [row.reason, old, conditions], () => [
         pick(row.reason) + old, ...conditions.map(([severity, reason]) => el("p", { class: `condition ${isUrgent(severity) ? "note" : "dim"}` }, pick(reason))),
       ]);

@@ -23,7 +23,7 @@ export class Run {
     this.live = live;
     this.parts = Object.fromEntries(["bar", "tiles", "life", "stacks", "incidents", "notices", "checkpoints", "changed", "story"].map((key) => [key, el("div")]));
     const { parts } = this;
-    parts.incidents.id = "incidents";
+    for (const key of ["incidents", "stacks", "notices"]) parts[key].id = key;
     parts.bar.append(...this.makeBar());
     this.tables = el("section", { id: "ranks" }, el("h2", {}, say("rank-map")), ...this.ranks.make());
     this.over = el("section", { id: "track" }, el("h2", {}, say("track")), ...this.track.make());
@@ -88,9 +88,11 @@ export class Run {
     const printed = (head.output || []).map((line) => line.trim().replace(/\s+/g, " ").replace(/ …$/, ""));
     const isPrinted = (line) => printed.some((start) => line === start || (line.endsWith(" …") && start && line.startsWith(start)));
     this.evidence.replaceChildren(...(head.evidence || []).map(pick).filter((line) => !isPrinted(line)).map((line) => el("li", {}, line)));
-    const notes = [...head.conditions, ...head.notes.map((note) => ["warning", note])];
-    redraw(this.notes, [notes, head.next], () => notes.map(([severity, reason, advice]) =>
-      el("p", { class: `condition ${isUrgent(severity) ? "note" : "dim"}` }, pick(reason), !pick(advice).includes(pick(head.next)) && pick(advice) ? el("small", {}, prose(pick(advice))) : null)));
+    const notes = [...head.conditions, ...head.notes.map((note) => ["warning", note])]
+      .map(([severity, reason, advice]) => [severity, pick(reason), pick(advice).includes(pick(head.next)) ? "" : pick(advice)])
+      .filter(([, reason, advice]) => reason || advice);
+    redraw(this.notes, notes, () => notes.map(([severity, reason, advice]) =>
+      el("p", { class: `condition ${isUrgent(severity) ? "note" : "dim"}` }, reason, advice ? el("small", {}, prose(advice)) : null)));
   }
 
   async copy(button, text) {

@@ -1,0 +1,171 @@
+"""What the dashboard and the report show of a stall, of a run that has failed for good, and of Slurm's states."""
+
+import json
+import re
+import time
+from dataclasses import replace
+
+import pytest
+
+from contract.journaling import _events as ev
+from contract.journaling.journal import JournalReader
+from contract.journaling.replay import fold
+from contract.messages import Message
+from contract.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence, write_evidence
+from contract.states import AgentPhase, JobState, Source
+from supervisor.core.detect.judge import judge
+from supervisor.core.model.observation import JobLook
+from supervisor.core.model.serialization import judgement
+from supervisor.report.build import report_facts
+from supervisor.report.page import page as report_page
+from supervisor.view.snapshot import RunSeen
+from tests.supervisor.conftest import bare_run, config_of
+from tests.supervisor.core.make import bare, failure
+from tests.supervisor.dashboard.scenes import history_of, look_at, page_of
+from tests.supervisor.dashboard.test_browser import text_of, view, visit  # noqa: F401
+from tests.supervisor.view.stored import append, crash, stored_run
+
+OUT_OF_MEMORY = (
+    "rank 1 on n1 failed: torch.OutOfMemoryError: CUDA out of memory. "
+    + "Tried to allocate 2.00 GiB, of which 1.20 GiB is reserved but unallocated. " * 8
+    + "(after step 7)"
+)
+
+
+def changed(seen, config=None, **changes):
+    observation, config = replace(seen.shown.observation, **changes), config or seen.shown.config
+    verdict = judge(observation, seen.history, config, seen.shown.at)
+    return replace(seen, shown=replace(seen.shown, observation=observation, verdict=verdict, config=config))
+
+
+def cells(view, selector):  # noqa: F811
+    return [text.strip() for text in view.locator(f"{selector} td").all_text_contents()]
+
+
+def test_a_stall_shows_in_the_ranks_the_timeline_and_the_stacks(root, view):  # noqa: F811
+    run = bare_run(root, "r-1")
+    seen = look_at(
+        "r-1", nodes=1, size=2, odd={rank: {"idle_s": 60.0, "source": Source.FRAMEWORK} for rank in (0, 1)}
+    )
+    stall = judgement(seen.shown.observation, seen.shown.verdict)
+    assert stall.verdict == "stalled"
+    place = run.attempt(1).evidence(1) / "stall-0001"
+    stacks = [
+        (Thread(name="MainThread", frames=(Frame(name=name, file="train.py", line=9),)),)
+        for name in ("backward", "wait_for_storage_lock")
+    ]
+    workers = tuple(
+        WorkerEvidence(rank=n, pid=n + 1, os_state="S", source="signal", threads=stacks[n]) for n in (0, 1)
+    )
+    place.mkdir(parents=True)
+    write_evidence(place, NodeEvidence(node="n0", attempt=1, generation=1, why="", workers=workers))
+    kept = ev.EvidenceKept(attempt=1, generation=1, path=str(place), order=place.name, nodes=("n0",))
+    history = history_of("r-1", 1, at=seen.shown.at - 600)
+    history = fold((ev.Event(seq=9, time=seen.shown.at, epoch=1, body=it) for it in (stall, kept)), history)
+    with page_of(root, lambda: [replace(seen, history=history)]) as (_, port):
+        visit(view, port, "#/r-1")
+        assert text_of(view, "#ranks .legend") == "waiting for over half of the timeout: 2"
+        view.locator(".life rect.stalled").hover()  # fails if the training covers it
+        assert "wait_for_storage_lock" in text_of(view, "#stacks")
+        assert "current stall" in text_of(view, "#stacks")
+        assert "`" not in text_of(view, "div.verdict")
+        for table in ("#ranks", "#stacks"):
+            gaps = view.locator(f"{table} tbody td.n + td:not(.n)").evaluate_all(
+                "all => all.map(one => parseFloat(getComputedStyle(one).paddingLeft))"
+            )
+            assert min(gaps) > 8, "a number and the text after it do not touch"
+
+
+def test_a_failed_run_shows_its_whole_reason_and_offers_to_resume(root, view):  # noqa: F811
+    bare_run(root, "r-1")
+    notice = ev.Noticed(
+        attempt=1, generation=1, verdict="diverging", cause="nan", reason="NaN", step=5, signature=""
+    )
+    lines = ("torch.OutOfMemoryError: CUDA out of memory", "rank 1 ended: SIGKILL (signal 9)")
+    ended = ev.StateChanged(state="failed", reason=OUT_OF_MEMORY)
+    history = history_of("r-1", 2, notice, failure(reason=OUT_OF_MEMORY, lines=lines), ended, at=1000.0)
+    view.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    with page_of(root, lambda: [look_at("r-1", history=history)]) as (_, port):
+        visit(view, port, "#/r-1")
+        assert text_of(view, ".verdict .reason") == OUT_OF_MEMORY
+        assert OUT_OF_MEMORY in text_of(view, "#incidents")
+        assert "ongoing" not in text_of(view, "#notices")
+        assert "rank 1 ended" not in view.locator("main").text_content(), (
+            "the reason says it, in both languages"
+        )
+        view.locator(".command button").click()
+        view.locator(".command button", has_text="opied").wait_for()
+        assert view.evaluate("navigator.clipboard.readText()") == "ciuic resume r-1"
+
+
+def test_the_last_failure_of_a_failed_run_is_the_same_in_the_dashboard_and_the_report(root, view):  # noqa: F811
+    run = stored_run(root)
+    crash(run)
+    append(run, "attempt-ended", after=2.1, attempt=1, job_state="ended-failed", reason="ended")
+    append(run, "state-changed", state="failed", reason="ended")
+    seen = RunSeen(run=run.run_id, history=fold(JournalReader(run.journal).new()))
+    with page_of(root, lambda: [seen]) as (_, port):
+        visit(view, port, f"#/{run.run_id}")
+        view.locator("#incidents tbody tr").nth(1).wait_for()
+        shown = cells(view, "#incidents tbody tr:first-child")
+        view.goto("about:blank")
+    facts = report_facts(run, time.time(), time.monotonic())
+    view.set_content(report_page(facts, "en"))
+    reported = cells(view, "table:has(th:text-is('detection')):has(th:text-is('reason')) tbody tr:last-child")
+    assert [shown[at] for at in (1, 3, 5, 6, 7)] == [reported[at] for at in (1, 3, 5, 6, 7)]
+    assert (shown[5], facts["incidents"][-1]["restart_s"]) == ("-", None), "no restart has followed"
+    assert re.search(r"\d", shown[7])
+
+
+def test_the_report_ends_each_generation_and_its_sums_add_up(root, view):  # noqa: F811
+    run = stored_run(root)
+    append(run, "attempt-ended", attempt=1, job_state="ended-ok", reason="ended")
+    append(run, "state-changed", state="completed", reason="ended")
+    facts = json.loads(json.dumps(report_facts(run, time.time(), time.monotonic())))
+    facts["effective_time"]["queue_s"] = 50.0  # the first job's wait belongs to no fault
+    view.set_content(report_page(facts, "en"))
+    assert cells(view, "table:has(th:text-is('to step')) tbody tr:last-child")[4] == str(facts["step"])
+    causes = "table:has(th:text-is('faults')) tbody"
+    assert cells(view, f"{causes} tr:first-child")[1:] == cells(view, f"{causes} tr:last-child")[1:]
+
+
+SLURM = {"executor": "slurm", "nodes": 2, "ranks_per_node": 8, "spare_nodes": 1}
+
+
+@pytest.mark.parametrize(
+    ("job", "word", "reason"),
+    [
+        (JobLook(state=JobState.PENDING, reason="Resources", job_id="77"), "Pending", "Resources"),
+        (JobLook(state=JobState.HELD, reason="SUSPENDED", job_id="77"), "Suspended", "77"),
+    ],
+    ids=["queued", "suspended"],
+)
+def test_a_job_that_slurm_does_not_run_is_not_green(root, view, job, word, reason):  # noqa: F811
+    bare_run(root, "r-1")
+    seen = look_at("r-1")
+    nodes = tuple(replace(node, silent_s=100.0) for node in seen.shown.observation.nodes if job.suspended)
+    if not job.suspended:
+        begun = (
+            ev.RunCreated(run="r-1", config_digest="", version="0", target_steps=10, target_tokens=0),
+            ev.AttemptIntended(attempt=1, tag="t", reason=Message("detect.no_attempt")),
+            ev.AttemptSubmitted(attempt=1, job_id="77"),
+        )
+        seen = replace(
+            seen, history=fold(ev.Event(seq=1, time=seen.shown.at, epoch=1, body=it) for it in begun)
+        )
+    with page_of(root, lambda: [changed(seen, config_of(job=SLURM), job=job, nodes=nodes)]) as (_, port):
+        visit(view, port, "#/r-1")
+        assert word in text_of(view, ".verdict .word")
+        assert reason in text_of(view, ".verdict .reason")
+        assert not view.locator(".verdict.ok").count()
+        assert "progressing" not in text_of(view, "main")
+
+
+def test_a_spare_is_not_counted_as_ranks_that_are_missing(root, view):  # noqa: F811
+    bare_run(root, "r-1")
+    seen = look_at("r-1")
+    nodes = (*seen.shown.observation.nodes, bare(2, phase=AgentPhase.READY))
+    with page_of(root, lambda: [changed(seen, config_of(job=SLURM), nodes=nodes)]) as (_, port):
+        visit(view, port, "#/r-1")
+        view.locator(".verdict.ok").wait_for()
+        assert text_of(view, "#ranks .legend") == "progressing: 16"
