@@ -217,6 +217,11 @@ class Judged(Body):
     limits: Mapping[str, Any] = field(default_factory=dict)
     entry: str = ""
 
+    @property
+    def reached(self) -> int:
+        """The generation's last step. It is after `step` if the program has trained on with bad numbers."""
+        return max(self.step, int(self.limits.get("seen", -1)))
+
 
 @dataclass(frozen=True, kw_only=True)
 class EvidenceKept(Body):

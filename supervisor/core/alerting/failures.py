@@ -95,7 +95,7 @@ def failed(
             f"alert.action_{way}", generation=failure.generation + 1, attempt=next_attempt, origin=origin
         ),
         "" if observed else _size(restart.reduced),
-        Message(cost, seconds=failure.detected_s, steps=max(0, failure.step - saved)),
+        Message(cost, seconds=failure.detected_s, steps=max(0, failure.reached - saved)),
         *([] if observed else _precautions(config, failure, avoided)),
         Message("alert.intervene") if observed else _to_do(failure, way),
         location(history, config, failure),

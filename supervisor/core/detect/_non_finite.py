@@ -96,7 +96,7 @@ def explained(verdict: Verdict, end: End) -> Verdict:
         nodes=(),
         signature="",
         lines=(),
-        limits={**verdict.limits, **limits},
+        limits={**verdict.limits, **limits, "seen": max(step, verdict.step)},
     )
 
 

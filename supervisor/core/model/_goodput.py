@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from contract.journaling._events import Event, Recovered, SuspensionEnded
+from contract.journaling._events import Event, Judged, Recovered, SuspensionEnded
 from contract.journaling._happened import as_happened
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.journaling.replay import apply
@@ -161,6 +161,14 @@ def failed_starts(history: History) -> list[tuple[AttemptHistory, GenerationHist
     ]
 
 
+def steps_to_repeat(history: History, first: Judged, resumed: int) -> int:
+    """From the step of the resume to the furthest one that a generation has reached, from the failure `first` on."""
+    failures = (item.failure for item in history.generations if item.failure)
+    at = (first.attempt, first.generation)
+    steps = [item.reached for item in failures if (item.attempt, item.generation) >= at]
+    return max(0, max(steps, default=first.reached) - resumed)
+
+
 def restart_and_queue(fault: Recovered, history: History) -> tuple[float, float]:
     """The seconds that all outputs show as restart and as queue. The journal's `restart_s` includes every wait."""
     queued = _queued(history.attempt(fault.attempt), fault.failed_attempt)
@@ -202,7 +210,7 @@ def _pace_of(item: GenerationHistory) -> float | None:
     if item.failure is None or item.failed_at is None or item.resumed_at is None or item.resume_step is None:
         return None
     seconds = item.failed_at - item.failure.detected_s - item.resumed_at - item.suspended_s
-    steps = item.failure.step - item.resume_step
+    steps = item.failure.reached - item.resume_step
     return max(0.0, seconds) / steps if steps > 0 else None
 
 
@@ -219,11 +227,6 @@ def _open_cost(
         return None
     failed_at, first = history.open_failure.at, history.open_failure.verdict
     until, resume_step = _continuation(history, observation)
-    steps = [
-        item.failure.step
-        for attempt, item in failed_starts(history)
-        if item.failure and (attempt.number, item.number) >= (first.attempt, first.generation)
-    ]
     unnumbered = observation.checkpoint is not None and not observation.checkpoint.step_known
     known = first.limits.get("step_known") is not False and not (unnumbered and math.isinf(until))
     fault = Recovered(
@@ -234,7 +237,7 @@ def _open_cost(
         failed_generation=first.generation,
         detect_s=first.detected_s,
         restart_s=sum(max(0.0, min(end, until) - max(start, failed_at)) for start, end in spans),
-        repeated_steps=max([resume_step, *steps]) - resume_step if known else 0,
+        repeated_steps=steps_to_repeat(history, first, resume_step) if known else 0,
         repeated_known=known,
         suspended_s=history.open_failure.suspended_s,
     )
@@ -247,6 +250,8 @@ def _continuation(history: History, observation: Observation) -> tuple[float, in
     No recovery is recorded while the supervisor is down, or when a hang in an observed run ends by itself.
     """
     saved = observation.checkpoint.step if observation.checkpoint else 0
+    if observation.checkpoint and history.max_step >= 0:  # a rollback is ordered
+        saved = observation.checkpoint.up_to(history.max_step) or 0
     if not observation.attempt:  # the run directory was not read
         saved = history.saved_step or 0
     saved = restart_step(history, observation) or saved
@@ -259,8 +264,8 @@ def _continuation(history: History, observation: Observation) -> tuple[float, in
     completed = history.state is RunState.COMPLETED
     if newest.failure and newest.failed_at is not None:
         # The surviving ranks of a failure may still finish one step.
-        if completed or step > max(newest.failure.step, resumed or 0) + 1:
-            return newest.failed_at, newest.failure.step
+        if completed or step > max(newest.failure.reached, resumed or 0) + 1:
+            return newest.failed_at, newest.failure.reached
         return math.inf, saved
     resumed = saved if resumed is None else resumed
     started = newest.resumed_at or newest.went_at
@@ -331,7 +336,7 @@ def _reached(
 ) -> tuple[int, float]:
     """The last step of a generation, and when."""
     if generation.failure is not None and generation.failed_at is not None:
-        return generation.failure.step, generation.failed_at - generation.failure.detected_s
+        return generation.failure.reached, generation.failed_at - generation.failure.detected_s
     newest = history.newest.newest if history.newest else None
     if generation is newest:
         return reached_step(observation), history.state_at if history.state.final else now

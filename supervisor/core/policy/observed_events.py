@@ -10,7 +10,6 @@ from contract.journaling._events import (
     FlushFailed,
     GenerationResumed,
     GenerationWent,
-    Judged,
     NodeLeftOut,
     Recovered,
     SaveFailed,
@@ -24,7 +23,7 @@ from supervisor.core.detect.causes import cause_in
 from supervisor.core.detect.gpus import faults_of
 from supervisor.core.model._context import distinct_workers, is_training, runs_mute
 from supervisor.core.model._dating import dated, happened_at
-from supervisor.core.model._goodput import pace_before
+from supervisor.core.model._goodput import pace_before, steps_to_repeat
 from supervisor.core.model._snapshots import awaited_room, distrust, resumed_by_user
 from supervisor.core.model.observation import CheckpointLook, Observation
 from supervisor.core.model.status import failed_step
@@ -58,7 +57,10 @@ def recovered(
     resumes = [attempt.intended_at for attempt in history.attempts if resumed_by_user(attempt)]
     begun = max([failure.at, *resumes])  # a person's time to think is no restart time
     resumed = observation.resume_step if observation.resume_exact else None
-    repeated = _repeated(history, resumed, _failures_since(history) or [failure.verdict])
+    step_known = failure.verdict.step < 0 or failed_step(history, failure.verdict) is not None
+    repeated = (
+        steps_to_repeat(history, failure.verdict, resumed) if step_known and resumed is not None else None
+    )
     shown = as_happened(history)
     generation = shown.generation(*at)
     started_at = 0.0
@@ -93,13 +95,6 @@ def _has_taken_over(history: History, observation: Observation) -> bool:
     """Whether the new generation's restart has gone well."""
     alive = all(worker.exit_code is None for worker in distinct_workers(observation))
     return is_training(observation, history) and (alive or observation.resume_step is not None)
-
-
-def _repeated(history: History, resumed: int | None, failures: list[Judged]) -> int | None:
-    """Steps that are done twice; None if the step of the resume or of a failure is not known."""
-    if resumed is None or (failures[0].step >= 0 and failed_step(history, failures[0]) is None):
-        return None
-    return max(0, max(item.step for item in failures) - resumed)
 
 
 def _went(history: History, observation: Observation) -> tuple[Body, ...]:
@@ -303,13 +298,3 @@ def _batch_changed(history: History, observation: Observation) -> tuple[Body, ..
 def _has_failed(history: History) -> bool:
     newest = history.newest.newest if history.newest else None
     return newest is not None and newest.failure is not None
-
-
-def _failures_since(history: History) -> list[Judged]:
-    """Failures from the open one on."""
-    first = history.open_failure
-    if first is None:
-        return []
-    start = (first.verdict.attempt, first.verdict.generation)
-    found = [generation.failure for generation in history.generations]
-    return [item for item in found if item is not None and (item.attempt, item.generation) >= start]

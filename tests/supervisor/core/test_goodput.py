@@ -9,6 +9,7 @@ from contract.journaling.replay import fold
 from supervisor.core.alerting.digest import digests
 from supervisor.core.model._goodput import lost_time
 from supervisor.core.model.observation import CheckpointLook
+from supervisor.core.policy.observed_events import recovered
 from tests.supervisor.conftest import config_of
 from tests.supervisor.core.make import failure, node, seen, worker
 from tests.supervisor.dashboard.scenes import history_of
@@ -56,6 +57,29 @@ def after_a_hang(later, step=100):
 def test_an_open_fault_counts_until_training_continues(later, step, elapsed, lost):
     time = lost_time(*after_a_hang(later, step), START + 200)
     assert (time.elapsed_s, time.lost_s, time.ratio) == pytest.approx((elapsed, lost, 1 - lost / elapsed))
+
+
+def after_bad_numbers(*later):
+    """100 steps of one second, with bad numbers from step 30 on, and checkpoints at 20 and 80."""
+    timed = [(100, failure(step=30, limits={"seen": 100})), *later]
+    events = (ev.Event(seq=9, time=START + at, epoch=1, body=body) for at, body in timed)
+    return fold(events, history_of("r", 1, at=START))
+
+
+@pytest.mark.parametrize("ordered", [False, True], ids=["a script", "a rollback of the built-in trainer"])
+def test_an_open_fault_counts_the_steps_with_bad_numbers(ordered):
+    bounds = (100, ev.BoundsSet(min_step=0, max_step=30, skip_windows=(), reason=""))
+    saved = replace(SAVED, older=(20,)) if ordered else replace(SAVED, step=20)
+    observation = seen(node(0, worker(0, step=100)), checkpoint=saved)
+    cost = lost_time(after_bad_numbers(*[bounds] * ordered), observation, START + 110).open_fault
+    assert (cost.repeated_steps, cost.repeated_s, cost.restart_s) == pytest.approx((80, 80, 10))
+
+
+def test_a_recovery_counts_the_steps_with_bad_numbers():
+    history = after_bad_numbers(RESTARTED[0], (120, ev.GenerationResumed(attempt=1, generation=2, step=20)))
+    beat = node(0, worker(0, step=21), generation=2)
+    found = recovered(history, seen(beat, generation=2, members=("n0",), resume_step=20), START + 121)
+    assert (found.repeated_steps, found.step_s) == pytest.approx((80, 1))
 
 
 def test_a_job_during_which_the_clock_was_set_back_leaves_the_effective_time_unknown():

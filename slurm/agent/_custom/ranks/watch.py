@@ -444,6 +444,8 @@ class ScriptWatch:
                 Path(no_restart_path(str(self._launch.pages), self._launch.node)).touch()
             return False
         found = self._command_exit.record(ExitCode.NUMERICS, now)
+        if finished:  # no heartbeat shows the ranks any more
+            found = replace(found, step=self._furthest[0], source=self._furthest[1])
         self.exits.append(replace(found, exception_type="NumericsError", exception_text=text))
         self.apply(Event.NON_FINITE)
         return True
