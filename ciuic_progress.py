@@ -108,9 +108,10 @@ SIGTERM_DELAY_VARIABLE = "CIUIC_SIGTERM_DELAY_S"  # set in a job that Slurm may 
 _MAGIC, _PID, _RANK, _COUNTER, _STEP, _MICRO, _PHASE, _TOKENS, _LOSS, _MARKED, _WAITED = range(11)
 _SPENT = 11  # one slot for each phase: nanoseconds spent in it so far
 _FLAGS = 23  # _HAS_LOSS and the capabilities; the last slot before the regions
+_LOSS_STEP = 63  # after _SAVING, where no release has written text
 _HAS_LOSS = 1  # tells a loss that is NaN from none
 # Regions of text, each: 8 bytes of sequence number, 8 bytes of length, then UTF-8 (JSON where it says so).
-_SAVING = (192, 320)  # worker → agent: {"error":…}, what kept the newest save from being written
+_SAVING = (192, 312)  # worker → agent: {"error":…}, what kept the newest save from being written
 _EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}, and "start" if the text has lost it
 _ORDERS = (2048, 1024)  # agent → worker: {"hot":{…}, "orders":[…]}
 _DEVICE = (3072, 1024)  # agent → worker: figures of the GPU
@@ -124,6 +125,7 @@ class PageReading:
     `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step; `wait` is the part
     that it stood in agreements waiting for other ranks, which the phases do not count.
     `save_error`: why the newest checkpoint could not be written, "" when it was, or none was due yet.
+    `loss_step`: the step that `loss` belongs to; 0 if the program has not named it, -1 during a report.
     `marked_at`: the time of the last mark, on the worker's monotonic clock.
     """
 
@@ -140,6 +142,7 @@ class PageReading:
     save_error: str = ""
     has_loss: bool = False
     capabilities: int = 0
+    loss_step: int = 0
     marked_at: float = field(default=0.0, compare=False)
 
 
@@ -220,9 +223,11 @@ class WorkerPage:
         self._ints[_PHASE] = Phase.START
         self._ints[_COUNTER] += 1
 
-    def report(self, *, loss: float, tokens: int) -> None:
-        """Loss of the newest step and tokens consumed so far."""
+    def report(self, *, loss: float, tokens: int, step: int = 0) -> None:
+        """The newest loss and the tokens consumed so far. `step`: the one that the loss belongs to, counted from 1."""
+        self._ints[_LOSS_STEP] = -1
         self._floats[_LOSS] = loss
+        self._ints[_LOSS_STEP] = step
         self._ints[_TOKENS] = tokens
         self._ints[_FLAGS] |= _HAS_LOSS
 
@@ -260,6 +265,7 @@ class WorkerPage:
         """One look, cheap enough to poll."""
         ints = self._ints
         counter, flags = ints[_COUNTER], ints[_FLAGS]
+        loss_step, loss = ints[_LOSS_STEP], self._floats[_LOSS]
         found = self._read(_EXCEPTION)
         saving = self._read(_SAVING) or {}
         return PageReading(
@@ -270,7 +276,8 @@ class WorkerPage:
             micro_step=ints[_MICRO],
             phase=Phase.of(ints[_PHASE]),
             tokens=ints[_TOKENS],
-            loss=self._floats[_LOSS],
+            loss=loss,
+            loss_step=loss_step if loss_step == ints[_LOSS_STEP] else -1,
             exception=None if found is None else {str(key): str(value) for key, value in found.items()},
             spent={word: ints[slot] / 1e9 for word, slot in _REPORTED},
             save_error=str(saving.get("error", "")),
@@ -511,7 +518,8 @@ class _TrainerEvents:
             # Trainer's filter replaces NaN by the mean of the steps before, or by 0.
             if had_bad_loss() or (loss == 0 and not math.isfinite(float(logs.get("grad_norm") or 0))):
                 loss = math.nan
-            self._page.report(loss=loss, tokens=int(getattr(state, "num_input_tokens_seen", 0) or 0))
+            tokens = int(getattr(state, "num_input_tokens_seen", 0) or 0)
+            self._page.report(loss=loss, tokens=tokens, step=state.global_step)
 
     def after(self, event: str, control: Any) -> None:
         if event in _TRAINER_PHASES:
@@ -602,7 +610,8 @@ class KeptState:
         if self._loop:
             self._loop.report(loss)
         else:
-            self._page.report(loss=float(loss.detach() if hasattr(loss, "detach") else loss), tokens=0)
+            value = float(loss.detach() if hasattr(loss, "detach") else loss)
+            self._page.report(loss=value, tokens=0, step=self.step + 1)
 
     def _epochs(self) -> Iterator[Any]:
         epoch = empty = 0

@@ -8,6 +8,7 @@ from typing import Any
 
 from ciuic_hook import startup
 from ciuic_hook._programs import OBSERVED
+from ciuic_hook._progress import report_on
 from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
@@ -63,16 +64,16 @@ class Training:
         if self._marks:
             self.rank.page.enter(phase)
 
-    def report(self, loss: float, tokens: int = 0) -> None:
+    def report(self, loss: float, step: int, tokens: int = 0) -> None:
         if self._marks:
-            self.rank.page.report(loss=loss, tokens=tokens)
+            report_on(self.rank.page, loss=loss, tokens=tokens, step=step)
 
-    def report_tensor(self, loss: Any, factor: float = 1.0) -> None:
+    def report_tensor(self, loss: Any, step: int, factor: float = 1.0) -> None:
         """Never waits for a device: a CUDA loss is copied asynchronously, and reported by a later call."""
         tensor = readable(loss)
         if tensor is not None and tensor.numel() == 1 and self._marks and not capturing():
             self._losses.poll()
-            self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor))
+            self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor, step))
 
     def close(self) -> None:
         error = sys.exc_info()[1]

@@ -149,11 +149,8 @@ class Loop:
         attempt(STEPS, self._checker.note_loss, self.step + 1, loss)
         attempt(_loss.FEATURE, _loss.note, loss, True)
         if self._progress is not None:
-            attempt(
-                _FEATURE,
-                self._progress.report_tensor if hasattr(loss, "device") else self._progress.report,
-                loss,
-            )
+            report = self._progress.report_tensor if hasattr(loss, "device") else self._progress.report
+            attempt(_FEATURE, report, loss, self.step + 1)
 
     def _step(self, batches: Batches) -> Iterator[int]:
         if count := batches.skipped(self.step + 1):

@@ -103,7 +103,7 @@ class Steps:
         self.count += 1
         if self._training is not None and self.step is not None:
             if self._parts:
-                self._training.report_tensor(self._loss, 1 / min(self._parts, self._divisor))
+                self._training.report_tensor(self._loss, self.step, 1 / min(self._parts, self._divisor))
             self._training.mark(self.step, Phase.UNKNOWN)
         elif self._certain:
             activity.counted.update(counted=self.step)

@@ -55,14 +55,14 @@ class _Follower:
         self._passed_over = 0
         if self._training is not None:
             self._training.mark(engine.global_steps, phase)
-            self._training.report_tensor(loss)
+            self._training.report_tensor(loss, engine.global_steps + 1)
 
     def follows(self, engine: Any) -> bool:
         return id(engine) == self._engine
 
     def returned(self, engine: Any, loss: Any = None) -> None:
         if self._training is not None and id(engine) == self._engine:
-            self._training.report_tensor(loss)
+            self._training.report_tensor(loss, engine.global_steps)
             self._training.mark(engine.global_steps, Phase.UNKNOWN)
         else:
             self.enter(Phase.UNKNOWN)

@@ -97,7 +97,8 @@ class _Listener:
             output, self._has_stepped = arguments[0], trainer.global_step != self.step
             # Lightning has divided an automatically optimized loss by the number of accumulated batches.
             factor = trainer.accumulate_grad_batches if trainer.lightning_module.automatic_optimization else 1
-            self.progress.report_tensor(output.get("loss") if isinstance(output, Mapping) else output, factor)
+            loss = output.get("loss") if isinstance(output, Mapping) else output
+            self.progress.report_tensor(loss, trainer.global_step + (not self._has_stepped), factor)
             self.progress.mark(trainer.global_step, Phase.UNKNOWN)
         elif event in _PHASES and (phase := _PHASES[event][0]) is not None:
             if phase is Phase.EXIT:

@@ -3,6 +3,7 @@
 import json
 import math
 import os
+import re
 import signal
 import sys
 
@@ -126,6 +127,41 @@ def test_an_exception_in_training_is_not_placed_after_it(job):
     assert (job.page(record).exception["type"], job.page(record).phase) == ("ValueError", Phase.FORWARD)
 
 
+def test_a_lightning_loss_names_the_step_that_its_batch_is_part_of(job):
+    done = job.python(
+        """
+        import lightning, torch
+        from ciuic_hook import startup
+        class Model(lightning.LightningModule):
+            def training_step(self, batch, _index):
+                return self.weight.sum() * batch.sum()
+            def on_train_batch_end(self, *_):
+                print("step", startup.current().page.read().loss_step)
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), lr=0.1)
+        model = Model()
+        model.weight = torch.nn.Parameter(torch.ones(1))
+        quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+        trainer = lightning.Trainer(max_epochs=1, accumulate_grad_batches=2, accelerator="cpu", **quiet)
+        trainer.fit(model, torch.utils.data.DataLoader(torch.ones(4, 1)))
+        """
+    )
+    assert re.findall(r"^step (\d)", done.stdout, re.MULTILINE) == ["1", "1", "2", "2"], done.stderr
+
+
+def test_a_loss_of_keep_names_the_step_that_is_running(job):
+    done = job.python(
+        """
+        import torch, ciuic_progress
+        state = ciuic_progress.keep(model=torch.nn.Linear(1, 1), folder="out")
+        for step in state.steps(3):
+            state.report(torch.tensor(float(step)))
+        """
+    )
+    page = job.page(job.records()[0])
+    assert (page.loss_step, page.loss) == (3, 2.0), done.stderr
+
+
 def test_the_deepspeed_engine_reports_optimizer_steps(job):
     done = job.run(sys.executable, *TORCHRUN, job.program("frameworks.py"), "deepspeed", "5")
     assert (done.returncode, "ciuic: " in done.stderr) == (0, False), done.stderr
@@ -133,6 +169,7 @@ def test_the_deepspeed_engine_reports_optimizer_steps(job):
         (item.source, item.framework, job.page(item).step, job.page(item).loss) for item in job.records()
     ]
     assert found == [(Source.FRAMEWORK, "deepspeed", 5, 3.0)] * 2
+    assert [job.page(item).loss_step for item in job.records()] == [5, 5]
 
 
 def test_lightnings_own_ranks_save_at_the_same_step(job):

@@ -73,11 +73,12 @@ def test_a_loss_on_the_gpu_is_reported_without_waiting_for_the_device(job):
         training.begin(0)
         for step in range(3):
             loss = torch.full((), float(step), device="cuda")
-            training.report_tensor(loss, 2)
+            training.report_tensor(loss, step + 1, 2)
         loss.item()  # shows that a wait is traced
     """
     done = job.python(program, **device.ENVIRONMENT, **{device.TRACE: str(job.folder)})
     assert (done.returncode, done.stderr) == (0, "")
-    assert job.page(job.records()[0]).loss == 2.0  # that of the step before
+    page = job.page(job.records()[0])
+    assert (page.loss_step, page.loss) == (2, 2.0)  # that of the step before
     trace = device.Trace(job.folder)
     assert (len(trace.select("sync")), trace.select("hazard")) == (1, [])

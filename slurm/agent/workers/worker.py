@@ -44,16 +44,21 @@ class Logged:
     at: float
     finished: bool = False
     non_finite: bool = False
+    loss_step: int = 0
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Position:
-    """Step and loss from the best source that has them. `loss` is also NaN while it is unknown."""
+    """Step and loss from the best source that has them. `loss` is also NaN while it is unknown.
+
+    `loss_step`: as in `PageReading`.
+    """
 
     source: Source
     step: int
     loss: float
     non_finite: bool = False
+    loss_step: int = 0
 
 
 class Output(Protocol):
@@ -110,9 +115,9 @@ class Watched:
         if logged is None or not logged.step:
             page = self.reading
             non_finite = page.has_loss and not math.isfinite(page.loss)
-            return Position(source=self.source, step=page.step, loss=page.loss, non_finite=non_finite)
+            return Position(self.source, page.step, page.loss, non_finite, page.loss_step)
         source = self.source if logged.finished else Source.LOG
-        return Position(source=source, step=logged.step, loss=logged.loss, non_finite=logged.non_finite)
+        return Position(source, logged.step, logged.loss, logged.non_finite, logged.loss_step)
 
     def blink(self, now: float) -> None:
         """We have not looked for a while: what stood still in that time may have moved just as well."""

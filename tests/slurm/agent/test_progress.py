@@ -5,12 +5,14 @@ import json
 import math
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from tqdm import tqdm
 
 from ciuic_hook._programs import LOG_FORMATS
 from contract.config.sections.monitor import Monitor
+from contract.states import Source
 from slurm.agent._custom.progress._resumed import BarMemory
 from slurm.agent._custom.progress.curve import CurveWriter
 from slurm.agent._custom.progress.log_lines import LogMark, LogProgress
@@ -172,7 +174,7 @@ def test_the_curve_holds_only_what_is_known(tmp_path: Path) -> None:
     assert not path.exists()
     for step, loss, now in [
         (1, math.nan, 1),
-        (2, None, 1.2),
+        (2, math.nan, 1.2),
         (5, 2.0, 3),
         (5, 2.0, 4),
         (9, 2.0, 5),
@@ -180,24 +182,55 @@ def test_the_curve_holds_only_what_is_known(tmp_path: Path) -> None:
     ]:
         writer.note(step, loss, 0, now)
     assert rows(path) == [
-        {"step": 1, "steps": 1},
         {"step": 5, "steps": 4, "step_s": 0.5, "loss": 2.0},
         {"step": 9, "steps": 4, "step_s": 0.5},
         {"step": 9, "steps": 0, "step_s": 0.5, "loss": 1.5},
     ]
 
 
-def test_a_file_that_the_program_writes_is_left_alone(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("polls", "expected"),
+    [
+        pytest.param([(50, 0, math.nan), (50, 0, math.nan), (51, 51, 2.0)], [(51, 2.0)], id="resume"),
+        pytest.param([(50, 0, 3.0), (50, 0, 2.5), (51, 0, 2.0)], [(51, 2.0)], id="resume, no step named"),
+        pytest.param([(2, 1, 3.0), (3, 2, 2.0), (3, 3, 1.0)], [(1, 3.0), (2, 2.0), (3, 1.0)], id="late"),
+        pytest.param(
+            [(7, 8, 3.0), (8, 9, 2.0), (9, 10, 1.0)], [(8, 3.0), (9, 2.0)], id="before the step ends"
+        ),
+        pytest.param([(7, 8, 3.0), (7, 8, 2.0), (8, 8, 2.0), (8, 8, 1.0)], [(8, 2.0)], id="micro-batches"),
+        pytest.param([(1, 1, 2.0), (2, 2, 2.0)], [(1, 2.0), (2, 2.0)], id="constant"),
+        pytest.param([(1, 1, 3.0), (2, -1, 2.0), (3, 2, 2.0)], [(1, 3.0), (2, 2.0)], id="during a report"),
+        pytest.param([(1, 1, math.inf), (2, 1, math.inf), (2, 2, 1.0)], [(1, None), (2, 1.0)], id="one NaN"),
+        pytest.param([(9, 9, 1.0), (1, 9, 1.0), (2, 2, 3.0)], [(9, 1.0), (2, 3.0)], id="next training"),
+    ],
+)
+def test_a_loss_is_written_once_at_its_own_step(tmp_path: Path, polls, expected) -> None:
+    """Each poll has the step, the step of the loss, and the loss."""
+    writer = CurveWriter(path := tmp_path / "a0001-g0002.jsonl")
+    for number, (step, loss_step, loss) in enumerate(polls):
+        writer.note(step, loss, 0, number / 10, loss_step=loss_step)
+    assert [(row["step"], row.get("loss", "none")) for row in rows(path)] == expected
+
+
+def test_a_logged_loss_keeps_the_step_of_its_line() -> None:
+    progress = OutputProgress(r"step (?P<step>\d+)( loss (?P<loss>\S+))?", 0.0)
+    progress.feed(0, b"step 5 loss 2.5\nstep 6\nstep 7 loss 2.5\n")
+    progress.assign([worker := Mock(rank=0, source=Source.PROCESS)], 0.1)
+    assert (worker.logged.step, worker.logged.loss_step) == (7, 5)
+
+
+@pytest.mark.parametrize("text", ["", '{"step": 1}\n'])
+def test_a_file_that_the_program_writes_is_left_alone(tmp_path: Path, text: str) -> None:
     path = tmp_path / "a0001-g0001.jsonl"
-    path.write_text('{"step": 1}\n')
-    CurveWriter(path).note(1, 2.0, 0, 1.0)
-    assert rows(path) == [{"step": 1}]
+    path.write_text(text)
+    CurveWriter(path).note(1, 2.0, 0, 1.0, loss_step=1)
+    assert path.read_text() == text
 
 
 def test_a_refused_row_does_not_end_the_curve(tmp_path: Path) -> None:
     path = tmp_path / "gone" / "metrics" / "a0001-g0001.jsonl"
     writer = CurveWriter(path)
-    writer.note(1, 2.0, 100, 1.0)
+    writer.note(1, 2.0, 100, 1.0, loss_step=1)
     (tmp_path / "gone").mkdir()
     writer.note(2, 1.0, 200, 3.0)
     assert rows(path) == [

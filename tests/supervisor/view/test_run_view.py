@@ -454,7 +454,7 @@ def launch(run, source):
     for generation, steps in ((1, (10, 20, 30)), (2, (21, 30, 40))) if step else ():
         writer = CurveWriter(run.metrics_of(1, generation))
         for number in steps:
-            writer.note(number, generation + 1 / number, 0, float(number))
+            writer.note(number, generation + 1 / number, 0, float(number), loss_step=number)
 
 
 @pytest.mark.usefixtures("frozen")

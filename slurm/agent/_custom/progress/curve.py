@@ -13,54 +13,53 @@ class CurveWriter:
     """Appends rows to one generation's metrics file. A row holds only what is known.
 
     Rows are samples, not one per step: `steps` is the number of steps since the row before, and `step_s` their mean
-    time. A file that the program writes itself is left to it.
+    time. The first step that is seen may be the resume step, so it gets a row only for a loss that names it.
+    A file that the program writes itself is left to it: it has opened the file by its next step.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._size = 0
         self._ours = True
-        self._step: int | None = None
-        self._loss = math.nan
+        self._step = 0
+        self._reported: tuple[int, float] | None = None
+        self._losses: dict[int, float] = {}  # by step, until that step is complete
         self._tokens = 0
         self._stepped_at = 0.0
         self._written: tuple[int, int, float] | None = None  # step, tokens and time of the last row
         self._row: dict[str, float | None] = {}
 
-    def note(
-        self,
-        step: int | None,
-        loss: float | None,
-        tokens: int | None,
-        now: float,
-        *,
-        non_finite: bool = False,
-    ) -> None:
-        """Take the newest values; `now` is monotonic. Unknown: a step of None or 0, a loss of None or NaN, 0 tokens.
+    def note(self, step: int, loss: float, tokens: int, now: float, *, loss_step: int = 0) -> None:
+        """Take the newest values; `now` is monotonic. Unknown: a step of 0, a loss of NaN, 0 tokens.
 
-        `non_finite`: the loss is known to be NaN or infinite.
+        A loss that is not finite is given as infinity. `loss_step`: as in `PageReading`; if it is 0, `step` is taken.
         """
         if not step or not self._ours:
             return
         if step != self._step:
-            self._step, self._tokens, self._stepped_at = step, tokens or 0, now
-        # A program repeats its last loss until it logs the next one.
-        loss = math.inf if non_finite else loss
-        fresh = loss is not None and not math.isnan(loss) and loss != self._loss
-        written = self._written
-        if (
-            not fresh
-            and written
-            and (step == written[0] or self._stepped_at - written[2] < _LEAST_INTERVAL_S)
-        ):
+            self._step, self._tokens, self._stepped_at = step, tokens, now
+        if not math.isnan(loss) and loss_step >= 0 and (loss_step, loss) != self._reported:
+            self._reported = (loss_step, loss)
+            if loss_step or (self._written and (self._row or step != self._written[0])):
+                self._losses[loss_step or step] = loss
+        for complete in sorted(key for key in self._losses if key <= step):
+            self._write(complete, self._losses.pop(complete))
+        if self._written is None:
+            self._written = (step, tokens, now)
+        elif step != self._written[0] and self._stepped_at - self._written[2] >= _LEAST_INTERVAL_S:
+            self._write(step, loss if math.isinf(loss) and not loss_step else math.nan)
+
+    def _write(self, step: int, loss: float) -> None:
+        """Within a training, rows are in the order of their steps, and a step has one finite loss."""
+        last = self._written[0] if self._written and self._row else 0
+        if step < last <= self._step or (step == last and "loss" in self._row and math.isfinite(loss)):
             return
-        if written is not None and step == written[0]:
+        if step == last:
             self._row["steps"] = 0  # the loss came after its step
         else:
             self._row = self._new_row(step)
             self._written = (step, self._tokens, self._stepped_at)
-        if (fresh or non_finite) and loss is not None:
-            self._loss = loss
+        if not math.isnan(loss):
             self._row["loss"] = loss if math.isfinite(loss) else None
         self._append()
 
@@ -81,7 +80,7 @@ class CurveWriter:
         """A row that the file system refuses is lost; the next one starts on a line of its own."""
         try:
             self._path.parent.mkdir(exist_ok=True)
-            with open(self._path, "ab", buffering=0, opener=_nfs.open_shared) as file:
+            with open(self._path, "ab" if self._size else "xb", buffering=0, opener=_nfs.open_shared) as file:
                 self._ours = file.tell() <= self._size
                 if self._ours:
                     line = json.dumps(self._row).encode() + b"\n"
@@ -89,5 +88,7 @@ class CurveWriter:
                     line = b"\n" + line if torn else line
                     self._size = file.tell() + len(line)
                     file.write(line)
+        except FileExistsError:
+            self._ours = False
         except OSError:
             return

@@ -1,6 +1,6 @@
 """Chooses the one node, and the rank on it, whose step and loss become the metrics of a custom script."""
 
-import os
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -17,9 +17,7 @@ class LossCurve:
     """The first node writes. If it knows no step, the last one does: Megatron logs on its last rank."""
 
     def __init__(self, path: Path, members: Sequence[str], node: str) -> None:
-        self._path = path
-        self._writer: CurveWriter | None = None
-        self._first_step = 0
+        self._writer = CurveWriter(path)
         self._first, self._is_last = members[0], node == members[-1]
         self._writes = node == self._first
         self._alone_since: float | None = None
@@ -45,18 +43,11 @@ class LossCurve:
 
     def _write(self, worker: Watched, now: float, found: NonFinite | None) -> None:
         position = worker.position
-        if self._writer is None:
-            # A program that reports for itself may keep this file too. It has opened it by its next step.
-            self._first_step = self._first_step or position.step
-            if position.source is Source.PROGRAM and position.step == self._first_step:
-                return
-            if os.path.exists(self._path):  # noqa: PTH110 - never raises
-                self._writes = self._is_last = False
-                return
-            self._writer = CurveWriter(self._path)
-        step, non_finite = position.step, position.non_finite
+        step, loss_step = position.step, position.loss_step
+        loss = math.inf if position.non_finite else position.loss
         if found is not None and found.what == WEIGHTS:  # the program is ended before it reports that step
-            step, non_finite = step + (found.step > step), True
-        elif found is not None and found.what == LOSS and position.source is not Source.LOG:
-            non_finite = True  # Trainer reports a loss only now and then
-        self._writer.note(step, position.loss, worker.reading.tokens, now, non_finite=non_finite)
+            step = loss_step = step + (found.step > step)
+            loss = math.inf
+        elif found and found.what == LOSS and position.source is not Source.LOG and not position.non_finite:
+            loss, loss_step = math.inf, 0  # Trainer reports a loss only now and then
+        self._writer.note(step, loss, worker.reading.tokens, now, loss_step=loss_step)

@@ -106,7 +106,11 @@ class OutputProgress:
         moved = step != before.step or str(loss) != str(before.loss)  # NaN differs from itself
         at = self._now if moved else before.at
         finished = (moved and self._is_buffered()) or mark.finished
-        self._logged = Logged(step=step, loss=loss, at=at, finished=finished, non_finite=non_finite)
+        # A bar repeats its last loss until the program logs the next one.
+        loss_step = before.loss_step if mark.loss is None or loss == before.loss else step
+        self._logged = Logged(
+            step=step, loss=loss, at=at, finished=finished, non_finite=non_finite, loss_step=loss_step
+        )
 
     def _is_buffered(self) -> bool:
         """Count a step's line. If the program's output is buffered, the silence that follows is no hang."""
