@@ -14,6 +14,7 @@ from contract.layout import RunDir, parse_metrics_name
 Row = dict[str, Any]
 Writer = tuple[int, int]  # attempt, generation
 _BLOCK = 64 << 10  # read and parsed at once: for so short a time no other thread is held up
+_NUMBERS = (float, int)
 
 
 def metrics_files(run: RunDir) -> list[tuple[Writer, Path]]:
@@ -48,27 +49,33 @@ class RowReader:
         self.taken, self.behind = self._offset - start, max(0, size - self._offset)
 
 
-def read_blocks(path: Path, tail: int | None = None) -> Iterator[list[Row]]:
+def read_rows(path: Path, tail: int | None = None) -> Iterator[Row]:
     """The rows of a file that is read once, so that its last line needs no end."""
     reader = RowReader(path)
-    yield from reader.blocks(tail=tail)
-    yield _parsed([reader.rest])
+    for rows in reader.blocks(tail=tail):
+        yield from rows
+    yield from _parsed([reader.rest])
 
 
-def read_rows(path: Path, tail: int | None = None) -> Iterator[Row]:
-    return (row for rows in read_blocks(path, tail) for row in rows)
+def newest_rows(run: RunDir) -> list[Row]:
+    """The last rows of the newest generation that has any. Reads the end of one file."""
+    tails = (list(read_rows(path, _BLOCK)) for _, path in reversed(metrics_files(run)))
+    return next(filter(None, tails), [])
 
 
 def merged(run: RunDir) -> dict[int, Mapping[str, Any]]:
     """Step → its row, over all generations of the lineage, in order of steps."""
-    resumes = read_resumes(run)
-    rows = {
-        row["step"]: row
-        for writer, path in metrics_files(run)
-        for row in read_rows(path)
-        if in_lineage(row["step"], writer, resumes)
-    }
+    resumes, rows = read_resumes(run), dict[int, Row]()
+    for writer, path in metrics_files(run):
+        for row in read_rows(path):
+            # In stored runs, a custom script's generation may begin with a row for its resume step, without a loss.
+            if in_lineage(row["step"], writer, resumes) and ("loss" in row or row["step"] not in rows):
+                rows[row["step"]] = row
     return dict(sorted(rows.items()))
+
+
+def finite_values(rows: list[Row], name: str) -> list[float]:
+    return [value for row in rows if (value := row.get(name)).__class__ in _NUMBERS and math.isfinite(value)]
 
 
 def _parsed(lines: list[bytes]) -> list[Row]:

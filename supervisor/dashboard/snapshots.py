@@ -11,11 +11,10 @@ from contract.journaling.journal import JournalReader
 from contract.layout import RunDir
 from contract.states import RunState
 from supervisor.dashboard.current import header, list_row
-from supervisor.dashboard.curves import GrowingCurves
 from supervisor.dashboard.history import incident_rows, past
 from supervisor.dashboard.ranks import rank_map
 from supervisor.dashboard.stacks import Stacks
-from supervisor.report.curves import Curves, Point
+from supervisor.report.curves import Curves, GrowingCurves, Point
 from supervisor.view.run_view import build_view, undisplayable
 from supervisor.view.snapshot import RunSeen
 

@@ -1,12 +1,13 @@
 """Loads a run and builds the data of its report."""
 
+import math
 from functools import partial
 
 from contract._run_id import supervisor_root
 from contract.layout import RunDir
 from slurm.scheduler.timeouts import Patience
 from supervisor.adapters.leadership import current_holder
-from supervisor.report.curves import read_curves
+from supervisor.report.curves import GrowingCurves
 from supervisor.report.facts import report_output
 from supervisor.report.outputs import ReportOutput
 from supervisor.view.load import read
@@ -25,7 +26,5 @@ def report_facts(
     """
     reading = read(run, now, monotonic, slurm=slurm)
     view = view_of(reading, now, supervised=current_holder(supervisor_root(run)) is not None)
-    output = report_output(
-        view, reading.events, read_curves(run, view.history if reading.config.job.command else None)
-    )
+    output = report_output(view, reading.events, GrowingCurves(run).look(view.history, math.inf))
     return rendered(output, partial(view.translate, lang=language))

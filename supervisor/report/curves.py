@@ -5,16 +5,17 @@ Buckets are powers of two of steps, so that one more step moves no other point.
 
 import math
 from bisect import bisect_left, bisect_right
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from operator import itemgetter
+from pathlib import Path
 
 from contract.checkpoints.manifest import read_resumes
 from contract.journaling.history import History
 from contract.layout import RunDir
 from contract.messages import restore_codes
-from contract.protocol.metrics import Row, metrics_files, read_blocks, read_rows, row_of
+from contract.protocol.metrics import Row, RowReader, Writer, finite_values, metrics_files
 from contract.schedule import INNER
 
 QUANTITIES = (
@@ -32,9 +33,9 @@ QUANTITIES = (
     "gpu_memory",
 )
 _BUCKETS = 1024
-_TAIL = 1 << 16
+_GROWS = 2  # newest files that may still grow
+_AT_ONCE = 8 << 20  # bytes in one look
 _CHANGES = 200
-_NUMBERS = (float, int)
 
 
 @dataclass(kw_only=True)
@@ -50,10 +51,6 @@ class Point:
     def mean(self) -> float:
         return self.total / self.count
 
-    def add(self, values: Sequence[float]) -> None:
-        self.low, self.high = min(self.low, *values), max(self.high, *values)
-        self.total, self.count = self.total + sum(values), self.count + len(values)
-
 
 @dataclass(kw_only=True)
 class Curves:
@@ -61,7 +58,7 @@ class Curves:
 
     `undone`: losses of steps that a later generation did again. `broken`: buckets with a loss that was not finite.
     `changes`: (step, reason) of the newest changes of the batch plan. `rows` counts the steps of the lineage, `reached` is the last of them.
-    `done_again_by`: (attempt, generation) → rows that its resume undid; only where all was read at once.
+    `done_again_by`: (attempt, generation) → steps that its resume undid.
     """
 
     width: int
@@ -71,22 +68,23 @@ class Curves:
     changes: list[tuple[int, str]] = field(default_factory=list)
     rows: int = 0
     reached: int = 0
-    undone_rows: int = 0
     dropped: int = 0
-    done_again_by: Counter[tuple[int, int]] = field(default_factory=Counter)
+    done_again_by: dict[Writer, int] = field(default_factory=dict)
+
+    @property
+    def undone_rows(self) -> int:
+        return sum(self.done_again_by.values())
 
     def add(self, rows: list[Row], limit: float) -> None:
         """Rows of one generation, which are sorted in place; those beyond `limit` were done again later."""
         rows.sort(key=itemgetter("step"))
         steps = [row["step"] for row in rows]
         kept = bisect_right(steps, limit)
-        self.rows += _steps_in(rows[:kept])
         self.reached = max(self.reached, *steps[:kept][-1:], 0)
-        self.undone_rows += _steps_in(rows[kept:])
         for key, part in _buckets(rows[:kept], steps[:kept], self.width):
             self._take(key, part)
         for key, part in _buckets(rows[kept:], steps[kept:], self.width):
-            _widen(self.undone, key, _values(part, "loss"))
+            _widen(self.undone, key, finite_values(part, "loss"))
 
     def join(self, other: "Curves") -> None:
         """Add what other rows came to, whose buckets are as wide as ours or narrower by a power of two."""
@@ -97,13 +95,12 @@ class Curves:
         for key, count in other.broken.items():
             self.broken[key // narrower] = self.broken.get(key // narrower, 0) + count
         self.changes = (self.changes + other.changes)[-_CHANGES:]
-        self.rows, self.undone_rows = self.rows + other.rows, self.undone_rows + other.undone_rows
         self.reached, self.dropped = max(self.reached, other.reached), self.dropped + other.dropped
 
     def _take(self, key: int, part: list[Row]) -> None:
         for name in QUANTITIES:
-            _widen(self.points[name], key, _values(part, name))
-        lost = sum("loss" in row for row in part) - len(_values(part, "loss"))
+            _widen(self.points[name], key, finite_values(part, name))
+        lost = sum("loss" in row for row in part) - len(finite_values(part, "loss"))
         if lost:
             self.broken[key] = self.broken.get(key, 0) + lost
         self.dropped += sum("dropped" in row for row in part)
@@ -113,57 +110,91 @@ class Curves:
         del self.changes[:-_CHANGES]
 
 
-def _steps_in(rows: list[Row]) -> int:
-    """A row is one step, but for the samples of a custom script."""
-    if not rows or "steps" not in rows[0]:
-        return len(rows)
-    return sum(count if isinstance(count := row.get("steps"), int) else 1 for row in rows)
+class _File:
+    """One generation's metrics, as far as they were read. `limit`: the steps beyond it were done again."""
+
+    def __init__(self, path: Path, limit: float) -> None:
+        self.reader = RowReader(path, self._forget)
+        self.limit = limit
+        self.unread = True
+        self._forget()
+
+    def _forget(self) -> None:
+        self.last, self.curves = 0, Curves(width=1)
+        self.before_loss = math.inf  # the step before its first loss
+
+    def take(self, rows: list[Row]) -> None:
+        if math.isinf(self.before_loss):
+            self.before_loss = next((row["step"] - 1 for row in rows if "loss" in row), math.inf)
+        self.last = max([self.last, *map(itemgetter("step"), rows)])
+        if (width := width_of(self.last)) > self.curves.width:
+            narrow, self.curves = self.curves, Curves(width=width)
+            self.curves.join(narrow)
+        self.curves.add(rows, self.limit)
 
 
-def resume_steps(run: RunDir, history: History) -> dict[tuple[int, int], int]:
-    """Where each generation began: as the journal tells, else, for a sampled curve, just before its first row."""
-    found = {
-        (attempt.number, generation.number): generation.resume_step
-        for attempt in history.attempts
-        for generation in attempt.generations
-        if generation.resume_step is not None
-    }
-    for writer, path in metrics_files(run):
-        if writer not in found:
-            with path.open("rb") as file:
-                first = row_of(file.readline(_TAIL))
-            if first is not None and "steps" in first:
-                found[writer] = first["step"] - 1
-    return found
+class GrowingCurves:
+    """Reads a run's metrics incrementally. `breathe` is called between two blocks.
 
-
-def read_curves(run: RunDir, history: History | None = None) -> Curves:
-    """Everything that the run's generations wrote; one pass over the files.
-
-    `history`: of a custom script, whose resumes are not recorded beside its checkpoints.
+    A generation undoes the earlier rows after its resume step, and those from its first loss on. A file is read
+    again when that changes which of its rows count.
     """
-    found = metrics_files(run)
-    resumes = {**(resume_steps(run, history) if history else {}), **read_resumes(run)}
-    last = max((row["step"] for _, path in found for row in read_rows(path, _TAIL)), default=0)
-    curves = Curves(width=width_of(last))
-    for writer, path in found:
-        later = {other: step for other, step in sorted(resumes.items()) if other > writer}
-        limit = min(later.values(), default=math.inf)
-        for rows in read_blocks(path):
-            curves.add(rows, limit)
-            curves.done_again_by.update(_undone_by(rows, limit, later))
-    return curves
 
+    def __init__(self, run: RunDir, breathe: Callable[[], None] = lambda: None) -> None:
+        self._run = run
+        self._breathe = breathe
+        self._files: dict[Writer, _File] = {}
+        self.behind = 0  # bytes that are still to be read
 
-def _undone_by(
-    rows: list[Row], limit: float, later: Mapping[tuple[int, int], int]
-) -> Iterator[tuple[int, int]]:
-    """Of each row beyond `limit`, the first resume from before it."""
-    for row in reversed(rows):
-        step = row["step"]
-        if step <= limit:
-            return
-        yield from [next(other for other, resumed in later.items() if resumed < step)] * _steps_in([row])
+    @cached_property
+    def _recorded(self) -> Mapping[Writer, int]:
+        """The journal may lack a generation that began without a supervisor."""
+        return read_resumes(self._run)
+
+    def look(self, history: History, most: float = _AT_ONCE) -> Curves:
+        """Everything that was read so far, after reading about `most` more bytes.
+
+        Raises:
+            OSError: the metrics cannot be read.
+        """
+        known = {(job.number, item.number): item for job in history.attempts for item in job.generations}
+        resumes = {at: item.resume_step for at, item in known.items() if item.resume_step is not None}
+        resumes.update(self._recorded)
+        start = self._read(resumes, most)
+        whole = Curves(width=width_of(max((file.last for file in self._files.values()), default=0)))
+        reached = 0
+        for at in sorted(known.keys() | self._files.keys()):
+            file, failure = self._files.get(at), known[at].failure if at in known else None
+            resumed = int(min(reached, resumes.get(at, file.before_loss if file else reached)))
+            whole.done_again_by[at] = reached - resumed
+            if file:
+                whole.join(file.curves)
+            # As in the cost of a fault, the verdict tells how far a generation got: rows are only samples.
+            last = failure.reached if failure and failure.step > 0 else file.last if file else 0
+            reached = max(resumed, last)
+        whole.rows = max(0, whole.reached - start)
+        return whole
+
+    def _read(self, resumes: Mapping[Writer, int], most: float) -> int:
+        """The newest file first, because it limits the older ones. Returns the step that the lineage starts from."""
+        paths, limit = dict(metrics_files(self._run)), math.inf
+        self.behind, growing = 0, sorted(paths)[-_GROWS:]
+        for at in sorted(paths.keys() | resumes.keys(), reverse=True):
+            if at in paths:
+                file = self._files.get(at)
+                if file is None or (limit != file.limit and min(limit, file.limit) < file.last):
+                    file = self._files[at] = _File(paths[at], limit)
+                file.limit = limit
+                if file.unread or at in growing:
+                    for rows in file.reader.blocks(most=most):
+                        file.take(rows)
+                        self._breathe()
+                    most -= file.reader.taken
+                    file.unread = file.reader.behind > 0
+                    self.behind += file.reader.behind
+                limit = min(limit, file.before_loss)
+            limit = min(limit, resumes.get(at, limit))
+        return 0 if math.isinf(limit) else int(limit)
 
 
 def width_of(last: int) -> int:
@@ -183,23 +214,14 @@ def _buckets(rows: list[Row], steps: list[int], width: int) -> Iterator[tuple[in
         begin = end
 
 
-def _values(rows: list[Row], name: str) -> list[float]:
-    return [value for row in rows if (value := row.get(name)).__class__ in _NUMBERS and math.isfinite(value)]
-
-
 def _widen(points: dict[int, Point], key: int, values: list[float]) -> None:
-    if not values:
-        return
-    if key in points:
-        points[key].add(values)
-    else:
-        points[key] = Point(low=min(values), high=max(values), total=sum(values), count=len(values))
+    if values:
+        _join(points, {key: Point(low=min(values), high=max(values), total=sum(values), count=len(values))})
 
 
-def _join(points: dict[int, Point], more: dict[int, Point], narrower: int) -> None:
+def _join(points: dict[int, Point], more: dict[int, Point], narrower: int = 1) -> None:
     for fine, other in more.items():
-        key = fine // narrower
-        mine = points.get(key)
+        mine = points.get(key := fine // narrower)
         if mine is None:
             points[key] = Point(low=other.low, high=other.high, total=other.total, count=other.count)
             continue

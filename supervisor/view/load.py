@@ -10,7 +10,7 @@ from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.layout import RunDir
 from contract.messages import Message, join
-from contract.protocol.metrics import merged
+from contract.protocol.metrics import newest_rows
 from contract.states import JobState, RunState, VerdictKind
 from slurm.scheduler.queue import Job, SlurmQueue
 from slurm.scheduler.timeouts import Patience
@@ -129,7 +129,7 @@ def observe(
         history=history,
         observation=observation,
         verdict=verdict,
-        logged_step=None if progress else max(merged(run), default=None),
+        logged_step=None if progress else max((row["step"] for row in newest_rows(run)), default=None),
     )
 
 

@@ -13,18 +13,18 @@ from hypothesis import strategies as st
 from contract.journaling import _events as ev
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
+from contract.protocol import metrics
 from contract.protocol.control import Control, Go, create_go, write_control
 from contract.protocol.heartbeat import encode
 from contract.states import ControlPhase, Phase
 from supervisor.core.detect.judge import judge
 from supervisor.core.model._goodput import failed_starts
 from supervisor.dashboard.channel import Channel
-from supervisor.dashboard.curves import GrowingCurves
 from supervisor.dashboard.merge_patch import changes
 from supervisor.dashboard.node_history import Track
 from supervisor.dashboard.ranks import rank_map
 from supervisor.dashboard.snapshots import RunPicture, fleet
-from supervisor.report.curves import read_curves
+from supervisor.report.curves import GrowingCurves
 from supervisor.view.snapshot import RunSeen, Shown
 from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.core.make import bare, failure, node, seen, worker
@@ -87,6 +87,10 @@ def test_who_follows_gets_each_change_once_and_who_is_too_late_the_whole() -> No
     assert channel.after("", 0.0) is None
 
 
+def read_curves(run):
+    return GrowingCurves(run).look(fold(JournalReader(run.journal).new()), math.inf)
+
+
 def points(curves):
     return {
         name: {key: (one.low, one.high, one.count, pytest.approx(one.total)) for key, one in found.items()}
@@ -127,19 +131,57 @@ def test_a_resume_takes_back_steps_that_were_drawn_already(root) -> None:
     assert sorted(found.undone) == list(range(21, 31))
 
 
+def samples(*rows) -> str:
+    """Each is a step and its loss, or None."""
+    return "".join(
+        json.dumps({"step": step, "steps": 1} | ({"loss": loss} if loss else {})) + "\n"
+        for step, loss in rows
+    )
+
+
+@pytest.mark.parametrize("first", ["journal", "file"])
+@pytest.mark.parametrize(
+    "resume_row", [[], [(4, None)], [(4, 4.0)]], ids=["new", "stored", "stored with a loss"]
+)
+def test_a_scripts_curve_keeps_its_resume_step(root, first, resume_row) -> None:
+    """It fails at step 7, which was not sampled, and resumes at step 4."""
+    run, failed = bare_run(root), failure(step=7)
+    run.metrics_of(1, 1).write_text(samples(*((step, float(step)) for step in range(1, 7))))
+    growing, before = GrowingCurves(run), history_of("t-1", 1, failed, at=1.0)
+    after = history_of("t-1", 1, failed, ev.GenerationResumed(attempt=1, generation=2, step=4), at=1.0)
+    growing.look(after if first == "journal" else before)
+    for rows in (resume_row, [*resume_row, *((step, float(step)) for step in range(5, 10))]):
+        run.metrics_of(1, 2).write_text(samples(*rows))
+        growing.look(after if first == "journal" else before)
+    found, expected = growing.look(after), {step: float(step) for step in range(1, 10)}
+    assert {step: point.total for step, point in found.points["loss"].items()} == expected
+    assert (found.rows, found.undone_rows) == (9, 3)
+    assert {step: row["loss"] for step, row in metrics.merged(run).items()} == expected
+
+
+def test_a_corrected_resume_step_gives_rows_back(root) -> None:
+    run = bare_run(root)
+    run.metrics_of(1, 1).write_text(samples(*((step, 1.0) for step in range(1, 7))))
+    growing = GrowingCurves(run)
+    for step in (2, 5):
+        found = growing.look(
+            history_of("t-1", 1, ev.GenerationResumed(attempt=1, generation=2, step=step), at=1.0)
+        )
+        assert (max(found.points["loss"]), found.undone_rows) == (step, 6 - step)
+
+
 def test_a_long_past_is_read_a_piece_at_a_time(root, monkeypatch) -> None:
-    monkeypatch.setattr("supervisor.dashboard.curves._AT_ONCE", 50_000)
     monkeypatch.setattr("contract.protocol.metrics._BLOCK", 10_000)
     run = long_run(root, steps=3000, faults=6)
     over = fold(JournalReader(run.journal).new())
     breaths = []
     growing = GrowingCurves(run, lambda: breaths.append(1))
-    growing.look(over)
+    growing.look(over, 50_000)
     first = growing.behind
     assert first > 0
     assert 0 < len(breaths) <= 6
     while growing.behind:
-        found = growing.look(over)
+        found = growing.look(over, 50_000)
     assert points(found) == points(read_curves(run))
 
 
