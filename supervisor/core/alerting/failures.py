@@ -75,8 +75,9 @@ def failed(
     way = "observe" if config.supervisor.observe_only else way
     observed, saved = way == "observe", checkpoint.step if checkpoint else 0
     origin, origin_known = _origin(history, config, checkpoint)
-    if "verified" in failure.limits:
-        origin, origin_known = Message("integrity.from_verified", step=failure.limits["verified"]), False
+    if "verified" in failure.limits or (failure.verdict == VerdictKind.DIVERGED and saved > failure.step):
+        last_good = failure.limits.get("verified", failure.step)
+        origin, origin_known = Message("integrity.from_verified", step=last_good), False
     if (snapshot := restart.snapshot) is not None:
         code = "recovery.from_flush" if way == "attempt" else "recovery.from_snapshot"
         origin, saved = Message(code, step=snapshot, otherwise=origin), snapshot

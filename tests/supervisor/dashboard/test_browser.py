@@ -317,7 +317,7 @@ def test_states_are_told_by_words_and_shapes_besides_colours(root, view) -> None
         assert {line.partition(":")[0] for line in legend} >= {
             "progressing",
             "stopped by a signal",
-            "waiting for over half of the timeout",
+            "waiting longer than usual",
         }
         # Without any colour a failed rank still differs from one that moves: it has a hole.
         flat = view.evaluate(LOOK)
@@ -339,7 +339,7 @@ def test_16384_ranks_are_drawn_and_a_rank_is_found_under_the_pointer(root, view)
         view.locator("#ranks canvas").focus()
         for _ in range(9):
             view.keyboard.press("ArrowRight")
-        assert text_of(view, "#ranks .cell") == "rank 8 on n1: waiting for over half of the timeout"
+        assert text_of(view, "#ranks .cell") == "rank 8 on n1: waiting longer than usual"
         view.locator("select").select_option("still")
         view.locator(".legend", has_text="50 – 75 %").or_(view.locator(".legend", has_text="75 – 100 %")).or_(
             view.locator(".legend", has_text="timeout exceeded")

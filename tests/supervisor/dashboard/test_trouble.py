@@ -44,9 +44,8 @@ def cells(view, selector):  # noqa: F811
 
 def test_a_stall_shows_in_the_ranks_the_timeline_and_the_stacks(root, view):  # noqa: F811
     run = bare_run(root, "r-1")
-    seen = look_at(
-        "r-1", nodes=1, size=2, odd={rank: {"idle_s": 60.0, "source": Source.FRAMEWORK} for rank in (0, 1)}
-    )
+    odd = {rank: {"idle_s": 60.0, "source": Source.FRAMEWORK, "step": 100 - rank} for rank in (0, 1)}
+    seen = look_at("r-1", nodes=1, size=2, odd=odd)
     stall = judgement(seen.shown.observation, seen.shown.verdict)
     assert stall.verdict == "stalled"
     place = run.attempt(1).evidence(1) / "stall-0001"
@@ -64,7 +63,7 @@ def test_a_stall_shows_in_the_ranks_the_timeline_and_the_stacks(root, view):  # 
     history = fold((ev.Event(seq=9, time=seen.shown.at, epoch=1, body=it) for it in (stall, kept)), history)
     with page_of(root, lambda: [replace(seen, history=history)]) as (_, port):
         visit(view, port, "#/r-1")
-        assert text_of(view, "#ranks .legend") == "waiting for over half of the timeout: 2"
+        assert cells(view, "#ranks tbody")[3::7] == ["suspect", "waiting longer than usual"]
         view.locator(".life rect.stalled").hover()  # fails if the training covers it
         assert "wait_for_storage_lock" in text_of(view, "#stacks")
         assert "current stall" in text_of(view, "#stacks")

@@ -76,6 +76,12 @@ def test_a_failure_alert_says_who_what_and_what_is_done() -> None:
     assert found.severity == "warning"
 
 
+def test_a_rollback_does_not_promise_a_checkpoint_from_after_the_divergence() -> None:
+    diverged = failure(verdict="diverged", cause="loss-spike", step=SAVED.step - 2)
+    text = failures.failed(history(), CONFIG, diverged, "in-place", SAVED, 2).text["en"]
+    assert "from the newest checkpoint up to step 6" in text
+
+
 def test_the_final_alert_has_the_last_line_a_fix_and_the_evidence() -> None:
     config = small_config(run={"root": "/shared/runs"})
     stop = Stop.of(Message("policy.config_error"))
