@@ -121,6 +121,11 @@ class Notice:
         return f"notice-over:{self.seen.cause}:{self.number}"
 
     @property
+    def began_at(self) -> float:
+        """Of a stall: the time of the last progress."""
+        return self.at - float(self.seen.limits["stalled_s"])
+
+    @property
     def dump_order(self) -> str:
         """The id of the order that collects a stall's stacks."""
         return f"stall-{self.number:04d}"

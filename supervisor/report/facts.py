@@ -11,7 +11,7 @@ from contract.journaling._happened import fault_time, time_of
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.messages import join
 from supervisor.core.messages._checks import resume_lines
-from supervisor.core.model._goodput import FaultCost, failed_starts, seconds_lost
+from supervisor.core.model._goodput import FaultCost, failed_starts, seconds_lost, stopped_at
 from supervisor.core.model.status import failed_step
 from supervisor.report.curves import Curves, Point
 from supervisor.report.outputs import (
@@ -216,15 +216,12 @@ def suspensions(history: History, events: Sequence[ev.Event]) -> list[Span]:
 
 
 def stalls(history: History) -> list[Span]:
-    """The newest that have ended by themselves, and the one that lasts. The others are part of a failure."""
-    found = (it for it in history.stalls if it.over or (it is history.open_stall and not history.state.final))
+    """The newest, without those that are part of a failure."""
+    ends = ((it, it.over_at or stopped_at(history, it)) for it in history.stalls)
     return [
-        {
-            "attempt": it.seen.attempt,
-            "started_at": round(it.at - it.seen.limits["stalled_s"], 3),
-            "ended_at": it.over_at,
-        }
-        for it in found
+        {"attempt": it.seen.attempt, "started_at": round(it.began_at, 3), "ended_at": end}
+        for it, end in ends
+        if end or (it is history.open_stall and not history.state.final)
     ]
 
 

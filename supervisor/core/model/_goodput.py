@@ -6,7 +6,7 @@ from itertools import zip_longest
 
 from contract.journaling._events import Event, Judged, Recovered, SuspensionEnded
 from contract.journaling._happened import as_happened
-from contract.journaling.history import AttemptHistory, GenerationHistory, History
+from contract.journaling.history import AttemptHistory, GenerationHistory, History, Notice
 from contract.journaling.replay import apply
 from contract.states import Cause, JobState, RunState
 from supervisor.core.model._snapshots import restart_step, resumed_by_user
@@ -52,7 +52,8 @@ class LostTime:
     `queue_s`: from submission to go, of all attempts. `trained`: a step is known to have been done.
     `suspended_s`: in which Slurm had suspended a job; like the queue it is neither elapsed nor lost.
     `faults` are recovered; `open_fault` is the cost so far of the one whose recovery is not recorded.
-    `stalled_s`: of a stall that lasts. It becomes the detection time of a hang, or is dropped if training goes on.
+    `stalled_s`: of the stalls that last, or have lasted until their job was stopped. Any other becomes the detection
+    time of a hang, or is dropped when training goes on.
     """
 
     elapsed_s: float | None
@@ -95,7 +96,8 @@ def lost_time(history: History, observation: Observation, now: float, *, stalled
     return LostTime(
         elapsed_s=max(0.0, sum(end - start for start, end in spans) - suspended) or None,
         suspended_s=suspended,
-        stalled_s=_stalled_s(history, observation, stalled=stalled),
+        stalled_s=_stalled_s(history, observation, stalled=stalled)
+        + sum(end - it.began_at for it in history.stalls if (end := stopped_at(history, it))),
         open_fault=_open_cost(history, observation, spans),
         queue_s=sum(_waited(attempt) for attempt in history.attempts),
         faults=tuple(fault_cost(fault, history) for fault in history.faults),
@@ -113,6 +115,22 @@ def _stalled_s(history: History, observation: Observation, *, stalled: bool) -> 
         return 0.0
     idle = [worker.idle_s for _, worker in observation.workers if has_signal(worker)] or [0.0]
     return min(idle) if stalled or (stall and max(idle) >= stall.seen.limits["stalled_s"]) else 0.0
+
+
+def stopped_at(history: History, stall: Notice) -> float | None:
+    """When the job of a stall was stopped, if neither progress nor a failure has ended the stall before."""
+    seen, attempt = stall.seen, history.attempt(stall.seen.attempt)
+    if stall.over or attempt is None or attempt.ended is None or attempt.ended.job_state == JobState.ENDED_OK:
+        return None
+    if any(item.failure for item in attempt.generations if item.number >= seen.generation):
+        return None
+    following = (
+        item for later in history.attempts if later.number > seen.attempt for item in later.generations
+    )
+    saved = next((item.resume_step for item in following), history.saved_step) or 0
+    return (
+        None if saved > seen.step + 1 else attempt.ended_at
+    )  # it may have gone on while no supervisor looked
 
 
 def _with_open_suspension(history: History, observation: Observation, now: float) -> History:

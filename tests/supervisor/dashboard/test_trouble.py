@@ -63,6 +63,7 @@ def test_a_stall_shows_in_the_ranks_the_timeline_and_the_stacks(root, view):  # 
     history = fold((ev.Event(seq=9, time=seen.shown.at, epoch=1, body=it) for it in (stall, kept)), history)
     with page_of(root, lambda: [replace(seen, history=history)]) as (_, port):
         visit(view, port, "#/r-1")
+        view.locator("#ranks tbody tr").nth(1).wait_for()
         assert cells(view, "#ranks tbody")[3::7] == ["suspect", "waiting longer than usual"]
         view.locator(".life rect.stalled").hover()  # fails if the training covers it
         assert "wait_for_storage_lock" in text_of(view, "#stacks")

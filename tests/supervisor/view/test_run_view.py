@@ -371,7 +371,7 @@ def test_what_a_script_does_not_report_is_unknown(root, printed, state):
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
     picture = RunPicture(run, lambda: None).paint(seen)
     incident = picture["incidents"]["1.1"]
-    assert (picture["head"]["moved_at"], incident["step"], incident["repeated"]) == (None, None, None)
+    assert (picture["head"]["moved_at"], incident["step"], incident["repeated_steps"]) == (None, None, None)
     assert picture["life"]["work"].keys() >= {"1.1 train", "1.2 train"}
     assert not any(key[0] == "ciuic_run_last_progress_timestamp_seconds" for key in exported([seen]))
     assert printed(status).split()[-1] == "-", "the step of the last rank"

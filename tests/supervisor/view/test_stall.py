@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 
+import pytest
 from prometheus_client import generate_latest
 
 from contract.journaling import _events as ev
@@ -12,6 +13,7 @@ from supervisor.core.detect.judge import judge
 from supervisor.core.model._goodput import lost_time
 from supervisor.core.model.serialization import judgement
 from supervisor.dashboard.snapshots import RunPicture
+from supervisor.report.facts import stalls
 from supervisor.service.exporter import _Runs
 from supervisor.view.labels import headline
 from supervisor.view.outputs import rendered
@@ -66,6 +68,23 @@ def test_an_open_stall_counts_as_lost_time_until_training_goes_on() -> None:
         assert (view.time.lost_s, round(view.ettr, 2)) == (100, 0.9)
     assert lost_time(stalled.history, stalled.observation, NOW).lost_s == 100, "as in the digest"
     assert build_view(replace(paused(2.0), history=stalled.history)).ettr == 1
+
+
+@pytest.mark.parametrize(
+    ("later", "job_state", "lost_s"),
+    [
+        ((), "ended-cancelled", 101),
+        ((), "ended-ok", 0),
+        ((ev.CheckpointSeen(step=50, attempt=1, generation=1),), "ended-cancelled", 0),
+    ],
+    ids=["cancelled", "completed", "trained on without a supervisor"],
+)
+def test_a_stall_that_lasts_until_the_job_is_stopped_stays_lost(later, job_state, lost_s) -> None:
+    run = paused(100.0)
+    ended = ev.AttemptEnded(attempt=1, job_state=job_state, reason="")
+    past = history(judgement(run.observation, run.shown.verdict), *later, ended)
+    assert lost_time(past, run.observation, NOW).stalled_s == lost_s
+    assert [item["ended_at"] - item["started_at"] for item in stalls(past)] == [lost_s] * bool(lost_s)
 
 
 def test_a_stopped_process_has_its_own_duration_and_counts_as_lost_time() -> None:
