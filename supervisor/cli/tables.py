@@ -161,7 +161,9 @@ def condition_lines(facts: Facts, known: str = "") -> list[Text]:
         if item["reason"]:
             lines.append(Text(one_line(item["reason"], _LINE_BYTES), style=_STYLES[item["severity"]]))
         if item["advice"] and not (known and known in item["advice"]):
-            lines.append(Text("  " + one_line(item["advice"], _LINE_BYTES - 2), style="dim"))
+            lines += [
+                Text(f"  {one_line(line, _LINE_BYTES)}", style="dim") for line in item["advice"].splitlines()
+            ]
     return lines
 
 

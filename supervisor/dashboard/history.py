@@ -12,7 +12,7 @@ from contract.journaling._happened import fault_time
 from contract.journaling.history import AttemptHistory, GenerationHistory, History
 from contract.language import LANGUAGES
 from contract.masking import mask, strip_escapes
-from contract.states import Phase
+from contract.states import Phase, RunState, VerdictKind
 from supervisor.core.detect.causes import _telling
 from supervisor.core.messages.failures import sentence
 from supervisor.core.messages.translation import chinese, failures_of
@@ -64,7 +64,10 @@ def pair(reason: str, failures: Mapping[str, str]) -> Pair:
 def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> dict[str, Any]:
     jobs, work = {}, []
     for attempt in history.attempts[-_STRETCHES:]:
-        facts = attempt_facts(attempt)
+        facts, given_up = (
+            attempt_facts(attempt),
+            history.state is RunState.FAILED and attempt is history.newest,
+        )
         end = history.state_at if history.state.final else math.inf
         jobs[str(attempt.number)] = [attempt.intended_at, _open(attempt.ended_at or end), attempt.job_id]
         went = {item.went_at for item in attempt.generations}  # a restart's second part is keyed as a start
@@ -73,7 +76,7 @@ def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> di
                 f"{name} {'start' if phase == 'restart' and start in went else phase}",
                 [phase, start, _open(stop)],
             )
-            for phase, start, stop, name in stretches(facts, end, reported=reported)
+            for phase, start, stop, name in stretches(facts, end, reported=reported, given_up=given_up)
             if stop > start
         ]
     work += [
@@ -124,22 +127,23 @@ def incident_rows(view: RunView) -> dict[str, Any]:
 
 
 def both(view: RunView, message: str) -> Pair:
-    return [clean(view.translate(message, lang)) for lang in LANGUAGES]
+    return ["\n".join(map(clean, view.translate(message, lang).splitlines())) for lang in LANGUAGES]
 
 
 def _notices(history: History) -> dict[str, Any]:
-    failures = failures_of(history)
+    failures, lasting = failures_of(history), (*history.notices.values(), history.open_stall)
     return {
-        cause: {
+        notice.key: {
             "at": notice.at,
+            "cause": notice.seen.cause if notice.seen.verdict != VerdictKind.STALLED else None,
             "over_at": notice.over_at,
-            "lasts": notice.over is None and not history.state.final,
+            "lasts": notice in lasting and notice.over is None and not history.state.final,
             "verdict": notice.seen.verdict,
             "step": notice.seen.step if notice.seen.step >= 0 else None,
             "reason": [clean(notice.seen.reason), clean(sentence(notice.seen, "zh"))],
             "over": pair(notice.over.reason, failures) if notice.over else None,
         }
-        for cause, notice in history.notices.items()
+        for notice in (*history.notices.values(), *history.stalls)
     }
 
 

@@ -89,7 +89,7 @@ class RunPicture:
 
 
 def _curves(curves: Curves, behind: int, history: History) -> dict[str, Any]:
-    resumes = {str(item.resume_step) for item in history.generations if item.resume_step}
+    resumes = {str(item.resume_step) for item in history.generations[1:] if item.resume_step}
     return {
         "width": curves.width,
         "rows": curves.rows,

@@ -58,7 +58,7 @@ class Curves:
 
     `undone`: losses of steps that a later generation did again. `broken`: buckets with a loss that was not finite.
     `changes`: (step, reason) of the newest changes of the batch plan. `rows` counts the steps of the lineage, `reached` is the last of them.
-    `done_again_by`: (attempt, generation) → steps that its resume undid.
+    `done_again_by`: (attempt, generation) → steps that its resume undid. `last_steps`: the last one of each.
     """
 
     width: int
@@ -70,6 +70,7 @@ class Curves:
     reached: int = 0
     dropped: int = 0
     done_again_by: dict[Writer, int] = field(default_factory=dict)
+    last_steps: dict[Writer, int] = field(default_factory=dict)
 
     @property
     def undone_rows(self) -> int:
@@ -171,7 +172,7 @@ class GrowingCurves:
                 whole.join(file.curves)
             # As in the cost of a fault, the verdict tells how far a generation got: rows are only samples.
             last = failure.reached if failure and failure.step > 0 else file.last if file else 0
-            reached = max(resumed, last)
+            reached = whole.last_steps[at] = max(resumed, last)
         whole.rows = max(0, whole.reached - start)
         return whole
 

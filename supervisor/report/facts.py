@@ -255,6 +255,7 @@ def _metrics(curves: Curves, history: History) -> Metrics:
         "rows": curves.rows,
         "rows_done_again": curves.undone_rows,
         "rows_done_again_without_fault": elsewhere,
+        "last_steps": {"{}.{}".format(*at): step for at, step in curves.last_steps.items() if step},
         "dropped_steps": curves.dropped,
         "not_finite": [
             {"step": key * curves.width, "count": count} for key, count in sorted(curves.broken.items())

@@ -140,6 +140,7 @@ class Metrics(TypedDict):
     rows: int
     rows_done_again: int
     rows_done_again_without_fault: int
+    last_steps: dict[str, int]
     dropped_steps: int
     not_finite: list[NonFinite]
     batch_changes: list[BatchChange]

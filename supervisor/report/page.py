@@ -159,12 +159,8 @@ def _charts(facts: Facts, language: str) -> Markup:
         return el("p", text("report.no-metrics", language))
     last = max(max(item["step"]) for item in series.values())
     across = Scale(low=0, high=max(last, 1), size=1000)
-    resumes = [
-        item["first_step"]
-        for attempt in facts["attempts"]
-        for item in attempt["generations"]
-        if item["first_step"]
-    ]
+    generations = [item for attempt in facts["attempts"] for item in attempt["generations"]]
+    resumes = [item["first_step"] for item in generations[1:] if item["first_step"]]
     broken, width = [item["step"] for item in metrics["not_finite"]], metrics["steps_in_bucket"]
 
     inner = [(name, name.removeprefix("lr_layer_"), name) for name in INNER if name in series]
@@ -281,16 +277,18 @@ def without_row(facts: Mapping[str, Any], language: str) -> Markup:
 def _starts(facts: Facts, language: str) -> Markup:
     told = {item["failure"] for attempt in facts["attempts"] for item in attempt["generations"]}
     starts = [(attempt, item) for attempt in facts["attempts"] for item in attempt["generations"] or [{}]]
-    cells, reached = [], facts["step"]
-    for attempt, item in reversed(starts):  # one that has not failed ends where the next begins
-        began = item.get("first_step")
-        last = item.get("failed_step") if item.get("failure") or began is None else reached
+    cells = []
+    for attempt, item in starts:
         name, nodes = f"{attempt['number']}.{item.get('number', '-')}", ", ".join(item.get("nodes", []))
+        last = facts["metrics"]["last_steps"].get(name, item.get("failed_step"))
+        if item is starts[-1][1] and item.get("first_step") is not None and not item["failure"]:
+            last = facts["step"]
         why = _why(attempt, item, told, language)
-        cells.append([name, attempt["job_id"], nodes, began, last, _failure(item, language), why])
-        reached = reached if began is None else began
+        cells.append(
+            [name, attempt["job_id"], nodes, item.get("first_step"), last, _failure(item, language), why]
+        )
     titles = ("attempt", "job", "nodes", "from-step", "to-step", "verdict", "reason")
-    return _table("all-starts", titles, cells[::-1], language, numbers=range(3, 5), prose=6)
+    return _table("all-starts", titles, cells, language, numbers=range(3, 5), prose=6)
 
 
 def _failure(item: Facts, language: str) -> str:

@@ -77,7 +77,11 @@ def _span(facts: Facts) -> tuple[float, float]:
 def _work(facts: Facts, begin: float, end: float) -> Iterator[tuple[str, float, float, str]]:
     """(phase, from, to, prefix of the tooltip) in drawing order: stalls and suspensions cover the other phases."""
     for attempt in facts["attempts"]:
-        for phase, start, stop, name in stretches(attempt, end, reported=facts.get("reports_progress", True)):
+        reported, given_up = (
+            facts.get("reports_progress", True),
+            facts["state"] == "failed" and attempt is facts["attempts"][-1],
+        )
+        for phase, start, stop, name in stretches(attempt, end, reported=reported, given_up=given_up):
             if stop > start:
                 yield phase, start, stop, f"{name}: "
     for phase, key in (("stalled", "stalls"), ("suspended", "suspensions")):
@@ -86,11 +90,12 @@ def _work(facts: Facts, begin: float, end: float) -> Iterator[tuple[str, float, 
 
 
 def stretches(
-    attempt: Facts, end: float, *, reported: bool = True
+    attempt: Facts, end: float, *, reported: bool = True, given_up: bool = False
 ) -> Iterator[tuple[str, float, float, str]]:
     """(phase, from, to, generation) of one attempt's generations; what goes on lasts to `end`.
 
     Without `reported` progress, start-up cannot be told from training. A restart lasts until its first new step.
+    `given_up`: none has followed the attempt's last failure.
     """
     over = attempt["ended_at"] or end
     generations: Sequence[Facts] = attempt["generations"]
@@ -112,7 +117,8 @@ def stretches(
             yield "train", resumed, noticed, name
         if item["failed_at"] is not None:
             yield "stalled", noticed, stop, name
-            yield "restart", stop, (following["went_at"] if following else None) or over, name
+            if following or not given_up:
+                yield "restart", stop, (following["went_at"] if following else None) or over, name
 
 
 def visible(suspensions: Sequence[Facts], length: float) -> list[tuple[float, float | None]]:

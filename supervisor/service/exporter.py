@@ -21,7 +21,6 @@ from prometheus_client.registry import Collector
 
 from contract.layout import Root
 from contract.states import RunState
-from supervisor.core.model._goodput import failed_starts
 from supervisor.view.run_view import RunView, build_view, undisplayable
 from supervisor.view.snapshot import RunSeen
 from supervisor.view.unmanaged import Refresher
@@ -144,10 +143,16 @@ def _status(view: RunView) -> Iterator[Metric]:
 def _faults(view: RunView) -> Iterator[Metric]:
     if view.failures is None:
         return
-    verdicts = Counter(item.failure.verdict for _, item in failed_starts(view.history) if item.failure)
-    causes, faults = Counter(cost.cause for cost in view.time.faults), view.history.faults
+    failures, faults = (
+        [item.failure for item in view.history.generations if item.failure],
+        view.history.faults,
+    )
+    verdicts = Counter(item.verdict for item in failures)
+    causes = Counter(item.cause for item in failures if (item.attempt, item.generation) < view.history.at)
     yield _labelled(view, CounterMetricFamily, "verdicts", "Failures by verdict.", "verdict", verdicts)
-    yield _labelled(view, CounterMetricFamily, "restarts", "Recoveries by cause.", "cause", causes)
+    yield _labelled(
+        view, CounterMetricFamily, "restarts", "Restarts by the cause of the failure.", "cause", causes
+    )
     redone = CounterMetricFamily("ciuic_run_steps_redone", "Steps repeated after faults.", labels=["run"])
     redone.add_metric([view.run], float(sum(fault.repeated_steps for fault in faults)))
     if view.reports_progress and all(fault.repeated_known for fault in faults):

@@ -185,6 +185,7 @@ def test_a_loop_that_cannot_continue_stops_before_its_first_step(harness, shape,
     interrupt(harness, run, "memory")
     run.wait_for_end("failed")
     assert code_of(run.history().reason) == "resume_check.stopped"
+    assert "another training" in run.events(AlertQueued)[-1].title["en"]
     assert f"lost {name}" in checks(run)[1][shape]
 
 

@@ -169,7 +169,7 @@ def test_a_pause_of_a_stalled_run_writes_the_snapshot_and_ends_the_job(harness):
     run = start(harness, program="snapshot_loop.py", settings=[ALWAYS, *limits])
     run.wait_at(gate)
     run.wait_for_snapshot(7)
-    assert "newest checkpoint: step 7" in harness.ciuic("pause", run.id).stdout
+    assert "newest checkpoint: step 7; the program did not save" in harness.ciuic("pause", run.id).stdout
     finish(harness, run)
 
 

@@ -209,7 +209,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
         history,
         key=recovered_key(found),
         place=f"a{found.attempt:04d}-g{found.generation:04d}",
-        severity="info",
+        severity="warning" if notable else "info",
         # Who was told of the failure is told of its end.
         answers="info" if failure is not None and failure.cause in _PLANNED and not notable else "warning",
         title=Message("alert.recovered_title"),

@@ -176,7 +176,7 @@ def next_delivery(
         spaced_at,
     )
     if ready_at > now:
-        turn = Message("notify.queued", id=head.state.alert.id)
+        turn = Message("notify.queued")
         return Wait(until=ready_at, reason=why if spaced_at == ready_at else turn)
     late = rank == _NEWS and any(
         why or entry.state.tries or (entry.outdated and not entry.closed) for entry in group

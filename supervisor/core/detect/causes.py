@@ -29,6 +29,7 @@ _BOILERPLATE = re.compile(
     r"For further information visit |For debugging consider |Compile with `TORCH_USE_|Search for `\w+Error"
     r"|kernel errors might be asynchronously|You may consider adding `ignore_mismatched_sizes"
     r"|ciuic: ending this process|^(?:rank \d+|the command) ended: "
+    r"|torch/distributed/run\.py:\d+\](?: \*+$| Setting OMP_NUM_THREADS|\s*$)"
 )
 # A progress bar, which may be another rank's. A message may follow it on the same line.
 _BAR = re.compile(r"^.*\d%\|[^|]*\| \S+ \[[^]]*\]")

@@ -60,4 +60,4 @@ def place(frames: Sequence[Frame]) -> tuple[str, str]:
         return collective.name, (own or collective).where
     if own:
         return own.name, own.where
-    return (python[0].name, python[0].where) if python else ("", "")
+    return next(((frame.name, frame.where) for frame in python if "ciuic_hook/" not in frame.file), ("", ""))

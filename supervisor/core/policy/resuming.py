@@ -127,6 +127,7 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     # A warm rank that the hook has stopped gets a cold start first: its arguments may be out of date.
     warm = case.generation is not None and case.generation.warm and case.generation.recovered is None
     behind = (None if warm else facts.behind) or _marked_behind(case, facts)
+    title = Message("resume.checkpoint_title")
     if facts.lost is not None and facts.lost.reason == "job_id":
         reason: str = Message("sbatch.job_id_changed", path=facts.lost.path)
         advice: list[str] = [Message("sbatch.fix_job_id", ciuic="ciuic", run=case.history.run)]
@@ -144,6 +145,7 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
         accept = acceptance(case.history, case.config)
         advice = [Message("resume.fix_not_loaded", ciuic="ciuic", run=run, accept=accept)]
     elif check is not None and check.stops:
+        title = Message("resume_check.stopped_title")
         reason = Message("resume_check.stopped", step=check.step, result=join(problems(check)))
         accept = acceptance(case.history, case.config)
         advice = [Message("resume_check.fix_stopped", ciuic="ciuic", run=run, accept=accept)]
@@ -159,9 +161,7 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
         advice = [kept, settings, Message("resume.allow_start_over")]
     else:
         return ()
-    alert = alerts.stopped(
-        case.history, Message("resume.checkpoint_title"), [reason, lost_work(case), *advice]
-    )
+    alert = alerts.stopped(case.history, title, [reason, lost_work(case), *advice])
     return flush_first(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 

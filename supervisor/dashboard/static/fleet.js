@@ -82,7 +82,7 @@ export class Fleet {
   }
 
   matches(name, row) {
-    const text = `${name} ${[row.reason, row.conditions.map(([, reason]) => reason)].flat(2).join(" ")} ${headline(row)} ${state(row.state)}`.toLowerCase();
+    const text = `${name} ${[row.reason, row.conditions.map(([, reason]) => reason)].flat(2).join(" ")} ${headline(row)} ${state(row.state)} ${row.state}`.toLowerCase();
     return text.includes(asked.text);
   }
 

@@ -69,7 +69,7 @@ export class Run {
     return [
       el("p", { class: "word" }, el("b", {}, said.word), " ", said.since),
       el("p", { class: "reason" }, said.reason), this.notes,
-      el("p", {}, el("b", {}, `${say("next")}${colon()}`), said.next, " ", said.countdown),
+      el("p", { class: "next" }, el("b", {}, `${say("next")}${colon()}`), said.next, " ", said.countdown),
       this.proof, el("p", { class: "command" }, command, " ", copy),
     ];
   }
@@ -81,6 +81,7 @@ export class Run {
     this.since = head.since;
     put(this.said.reason, pick(head.reason));
     redraw(this.said.next, head.next, () => prose(pick(head.next)));
+    if (this.command.textContent !== head.command) put(this.command.nextElementSibling, say("copy"));
     put(this.command, head.command);
     this.proof.hidden = !head.evidence?.length && !head.output?.length;
     this.output.hidden = !head.output?.length;
@@ -162,17 +163,18 @@ export class Run {
   }
 
   incident(name, item) {
-    const who = [...(item.suspects || []).map((rank) => `rank ${rank}`), ...(item.nodes || []).map((node) => `${say("node")} ${node}`), item.phase && phase(item.phase)].filter(Boolean).join(", ");
+    const who = [...(item.suspects || []).map((rank) => `rank ${rank}`), ...(item.nodes || []).map((node) => `${say("node")} ${node}`)].join(", ");
+    const when = item.phase ? ` (${say("phase")}${colon()}${phase(item.phase)})` : "";
     const lines = [...pick(item.digest || ["", ""]).split("\n"), ...(item.lines || [])].filter(Boolean);
     const more = lines.length ? el("details", { open: this.open.has(name), ontoggle: (event) => this.open[event.target.open ? "add" : "delete"](name) },
       el("summary", {}, say("lines")), el("pre", {}, lines.join("\n"))) : null;
-    return el("div", {}, el("div", {}, pick(item.reason)), who ? el("div", { class: "dim" }, `${say("suspects")}${colon()}${who}`) : null,
+    return el("div", {}, el("div", {}, pick(item.reason)), who ? el("div", { class: "dim" }, `${say("suspects")}${colon()}${who}${when}`) : null,
       item.recovery ? el("div", { class: "dim" }, pick(item.recovery)) : null, more,
       item.evidence ? el("small", {}, `${say("evidence")}${colon()}${item.evidence}`) : null);
   }
 
   notices(place, found) {
-    const rows = Object.entries(found).sort(([, a], [, b]) => b.at - a.at).map(([key, item]) => [moment(item.at), cause(key), whole(item.step), `${pick(item.reason)} ${item.over_at ? `→ ${pick(item.over)}` : item.lasts ? `(${say("lasting")})` : ""}`]);
+    const rows = Object.values(found).sort((a, b) => b.at - a.at).map((item) => [moment(item.at), item.cause ? cause(item.cause) : say("phase-stalled"), whole(item.step), `${pick(item.reason)} ${item.over_at ? `→ ${pick(item.over)}` : item.lasts ? `(${say("lasting")})` : ""}`]);
     place.replaceChildren(...(rows.length ? [el("h2", {}, say("notices")), table([say("at"), say("state"), say("step"), say("reason")], rows, "sentences", [2], 3)] : []));
   }
 

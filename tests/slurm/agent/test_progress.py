@@ -201,6 +201,9 @@ def test_the_curve_holds_only_what_is_known(tmp_path: Path) -> None:
         pytest.param([(1, 1, 2.0), (2, 2, 2.0)], [(1, 2.0), (2, 2.0)], id="constant"),
         pytest.param([(1, 1, 3.0), (2, -1, 2.0), (3, 2, 2.0)], [(1, 3.0), (2, 2.0)], id="during a report"),
         pytest.param([(1, 1, math.inf), (2, 1, math.inf), (2, 2, 1.0)], [(1, None), (2, 1.0)], id="one NaN"),
+        pytest.param(
+            [(n, 0, math.inf) for n in (1, 2, 3, 4)], [(2, None), (3, None), (4, None)], id="NaN lasts"
+        ),
         pytest.param([(9, 9, 1.0), (1, 9, 1.0), (2, 2, 3.0)], [(9, 1.0), (2, 3.0)], id="next training"),
     ],
 )

@@ -147,7 +147,7 @@ def test_looking_changes_nothing(harness) -> None:
     chinese = harness.ciuic("explain", run.id, "--lang", "zh").stdout
     _no_english(chinese)
     assert "目标 10 步" in chinese
-    assert "告警已发送（提示）：" in chinese
+    assert "触发告警（提示）：" in chinese
     detail = harness.ciuic("status", run.id[:12])
     assert "Finished" in detail.stdout
     story = harness.ciuic("explain", run.id)

@@ -276,7 +276,7 @@ def test_a_restart_that_completes_without_showing_a_step_is_a_recovery(harness):
     assert done.stderr.count("ciuic: restarted") == 1
     past = only_run(harness).history()
     assert past.faults[0].happened_at < past.state_at - 1, "at the restart, not at the end"
-    assert "with 1 recovery" in only_run(harness).events(ev.AlertQueued)[-1].text["en"]
+    assert "with 1 automatic recovery" in only_run(harness).events(ev.AlertQueued)[-1].text["en"]
 
 
 @pytest.mark.slow

@@ -197,7 +197,9 @@ def test_what_others_said_in_several_lines_stands_on_one(root, capsys) -> None:
     from rich.console import Console
 
     attempt = {"number": 1, "job_id": "7", "nodes": ["n1"], "generations": [{"reason": f"before: {SAID}"}]}
-    conditions = [{"kind": "saves_failing", "severity": "critical", "reason": f"a {SAID}", "advice": SAID}]
+    conditions = [
+        {"kind": kind, "severity": "info", "reason": f"{kind} {SAID}", "advice": None} for kind in "ab"
+    ]
     facts = facts_of(reason=SAID, conditions=conditions, attempts=[attempt])
     show_runs([facts], root.path, None, "en")
     show_run(facts, None, "en", None)

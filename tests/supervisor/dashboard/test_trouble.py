@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import _events as ev
+from contract.journaling.encoding import encode
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import fold
 from contract.messages import Message
@@ -20,7 +21,7 @@ from supervisor.report.build import report_facts
 from supervisor.report.page import page as report_page
 from supervisor.view.snapshot import RunSeen
 from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.core.make import bare, failure
+from tests.supervisor.core.make import BEGUN, bare, events, failure
 from tests.supervisor.dashboard.scenes import history_of, look_at, page_of
 from tests.supervisor.dashboard.test_browser import text_of, view, visit  # noqa: F401
 from tests.supervisor.view.stored import append, crash, stored_run
@@ -68,6 +69,7 @@ def test_a_stall_shows_in_the_ranks_the_timeline_and_the_stacks(root, view):  # 
         view.locator(".life rect.stalled").hover()  # fails if the training covers it
         assert "wait_for_storage_lock" in text_of(view, "#stacks")
         assert "current stall" in text_of(view, "#stacks")
+        assert re.search(r"stalled.*no progress.*ongoing", text_of(view, "#notices"), re.DOTALL)
         assert "`" not in text_of(view, "div.verdict")
         for table in ("#ranks", "#stacks"):
             gaps = view.locator(f"{table} tbody td.n + td:not(.n)").evaluate_all(
@@ -81,11 +83,13 @@ def test_a_failed_run_shows_its_whole_reason_and_offers_to_resume(root, view):  
     notice = ev.Noticed(
         attempt=1, generation=1, verdict="diverging", cause="nan", reason="NaN", step=5, signature=""
     )
-    lines = ("torch.OutOfMemoryError: CUDA out of memory", "rank 1 ended: SIGKILL (signal 9)")
+    banner = "W0109 05:18:45.311000 25410 torch/distributed/run.py:874] *****"
+    lines = (banner, "torch.OutOfMemoryError: CUDA out of memory", "rank 1 ended: SIGKILL (signal 9)")
     ended = ev.StateChanged(state="failed", reason=OUT_OF_MEMORY)
     history = history_of("r-1", 2, notice, failure(reason=OUT_OF_MEMORY, lines=lines), ended, at=1000.0)
     view.context.grant_permissions(["clipboard-read", "clipboard-write"])
-    with page_of(root, lambda: [look_at("r-1", history=history)]) as (_, port):
+    runs = [look_at("r-1", history=history)]
+    with page_of(root, lambda: runs) as (page, port):
         visit(view, port, "#/r-1")
         assert text_of(view, ".verdict .reason") == OUT_OF_MEMORY
         assert OUT_OF_MEMORY in text_of(view, "#incidents")
@@ -93,9 +97,14 @@ def test_a_failed_run_shows_its_whole_reason_and_offers_to_resume(root, view):  
         assert "rank 1 ended" not in view.locator("main").text_content(), (
             "the reason says it, in both languages"
         )
+        assert text_of(view, ".verdict pre") == lines[1]
         view.locator(".command button").click()
         view.locator(".command button", has_text="opied").wait_for()
         assert view.evaluate("navigator.clipboard.readText()") == "ciuic resume r-1"
+        runs[0] = look_at("r-1")
+        page.ticked()
+        view.locator(".command code", has_text="ciuic explain").wait_for()
+        assert text_of(view, ".command button") == "copy"
 
 
 def test_the_last_failure_of_a_failed_run_is_the_same_in_the_dashboard_and_the_report(root, view):  # noqa: F811
@@ -107,7 +116,7 @@ def test_the_last_failure_of_a_failed_run_is_the_same_in_the_dashboard_and_the_r
     with page_of(root, lambda: [seen]) as (_, port):
         visit(view, port, f"#/{run.run_id}")
         view.locator("#incidents tbody tr").nth(1).wait_for()
-        shown = cells(view, "#incidents tbody tr:first-child")
+        shown, restarts = cells(view, "#incidents tbody tr:first-child"), view.locator("rect.restart").count()
         view.goto("about:blank")
     facts = report_facts(run, time.time(), time.monotonic())
     view.set_content(report_page(facts, "en"))
@@ -115,6 +124,7 @@ def test_the_last_failure_of_a_failed_run_is_the_same_in_the_dashboard_and_the_r
     assert [shown[at] for at in (1, 3, 5, 6, 7)] == [reported[at] for at in (1, 3, 5, 6, 7)]
     assert (shown[5], facts["incidents"][-1]["restart_s"]) == ("-", None), "no restart has followed"
     assert re.search(r"\d", shown[7])
+    assert restarts == view.locator("rect.restart").count() == 2, "both parts of the first restart"
 
 
 def test_the_report_ends_each_generation_and_its_sums_add_up(root, view):  # noqa: F811
@@ -127,6 +137,24 @@ def test_the_report_ends_each_generation_and_its_sums_add_up(root, view):  # noq
     assert cells(view, "table:has(th:text-is('to step')) tbody tr:last-child")[4] == str(facts["step"])
     causes = "table:has(th:text-is('faults')) tbody"
     assert cells(view, f"{causes} tr:first-child")[1:] == cells(view, f"{causes} tr:last-child")[1:]
+
+
+def test_the_report_shows_the_steps_that_a_generation_has_trained(root, view):  # noqa: F811
+    """It was first seen at step 2, and trained on with NaN from step 25 to 90."""
+    run = bare_run(root, "r-1")
+    run.attempt(1).path.mkdir()
+    first = ev.GenerationResumed(attempt=1, generation=1, step=2, exact=False)
+    bodies = (
+        *BEGUN[:4],
+        first,
+        failure(step=25, limits={"seen": 90}),
+        ev.StateChanged(state="failed", reason=""),
+    )
+    run.journal.write_bytes(b"".join(map(encode, events(*bodies))))
+    run.metrics_of(1, 1).write_text("".join(f'{{"step": {n}, "loss": {n}}}\n' for n in range(3, 25)))
+    view.set_content(report_page(report_facts(run, time.time(), time.monotonic()), "en"))
+    assert cells(view, "table:has(th:text-is('to step')) tbody")[4] == "90"
+    assert not view.locator("path.resumed").count(), "it has never resumed"
 
 
 SLURM = {"executor": "slurm", "nodes": 2, "ranks_per_node": 8, "spare_nodes": 1}

@@ -84,4 +84,4 @@ def test_what_breaks_while_a_failed_save_is_handled_explains_nothing() -> None:
 
 
 def test_a_failed_write_is_not_headed_as_a_missing_checkpoint() -> None:
-    assert text("label.cause_checkpoint", "en") == "checkpoint save or load failed"
+    assert text("label.cause_checkpoint", "en") == "save or resume failed"

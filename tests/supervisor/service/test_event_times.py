@@ -10,7 +10,7 @@ import pytest
 
 from contract.config import read_resolved
 from contract.journaling import _events as ev
-from supervisor.dashboard.history import past
+from supervisor.dashboard.history import incident_rows, past
 from supervisor.report.page import page
 from supervisor.view.load import read
 from supervisor.view.run_view import view_of
@@ -40,7 +40,7 @@ def told_at(told, words: str) -> float:
 def dashboard(run) -> dict:
     reading = read(run, time.time(), time.monotonic(), slurm=None)
     view = view_of(reading, time.time(), supervised=False)
-    return past(view.history, reading.events, view.time)
+    return past(view, reading.events) | {"incidents": incident_rows(view)}
 
 
 def test_a_job_that_completes_without_a_supervisor_keeps_its_times(harness):

@@ -144,6 +144,13 @@ def agreed(root, run, printed):
     return facts
 
 
+def test_a_restart_is_counted_although_it_fails(root):
+    crash(run := stored_run(root))
+    append(run, "generation-intended", attempt=1, generation=3, members=["0"], reason="")
+    series = exported([snapshot(run)], root)
+    assert sum(value for key, value in series.items() if key[0] == "ciuic_run_restarts_total") == 2
+
+
 @pytest.fixture
 def frozen(monkeypatch):
     """All outputs see the same moment."""

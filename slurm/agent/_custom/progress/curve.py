@@ -46,8 +46,10 @@ class CurveWriter:
             self._write(complete, self._losses.pop(complete))
         if self._written is None:
             self._written = (step, tokens, now)
+        elif step != self._written[0] and math.isinf(loss) and not loss_step:
+            self._write(step, loss)
         elif step != self._written[0] and self._stepped_at - self._written[2] >= _LEAST_INTERVAL_S:
-            self._write(step, loss if math.isinf(loss) and not loss_step else math.nan)
+            self._write(step, math.nan)
 
     def _write(self, step: int, loss: float) -> None:
         """Within a training, rows are in the order of their steps, and a step has one finite loss."""

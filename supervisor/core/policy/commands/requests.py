@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from contract._executors import executor_of
 from contract.journaling._events import RequestTaken
 from contract.journaling.history import History
-from contract.messages import Message, join
+from contract.messages import Message, code_of, join
 from contract.protocol.requests import Request, RequestKind
 from contract.snapshots._preservation import Ending
 from contract.states import ControlPhase, JobState, Phase, RunState, VerdictKind
@@ -255,6 +255,8 @@ def _stopped(
         kept.append(Message("request.program_did_not_save"))
     elif unsaved:
         kept.append(Message("request.signal_ignored", count=len(unsaved)))
+    elif case.newest and case.newest.cancel and code_of(case.newest.cancel.reason) == "request.save_failed":
+        kept.append(Message("request.program_did_not_save"))
     kept.append(loss := lost_work(case, _ending(state)))
     outcome = join([Message("request.state", state=label("state", state)), *kept])
     answers = tuple(

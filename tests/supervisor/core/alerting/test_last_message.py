@@ -168,7 +168,7 @@ def test_a_manual_resume_is_not_counted_as_a_recovery():
         for number in (1, 2)
     ]
     history = History(run="r", attempts=tuple(attempts), faults=tuple(faults))
-    assert "with 1 recovery." in failures.completed(history, 9, 0.0).text["en"]
+    assert "with 1 automatic recovery." in failures.completed(history, 9, 0.0).text["en"]
 
 
 @pytest.mark.parametrize(("now", "said"), [(9060.0, "after 60 s"), (1860.0, "after an unknown time")])

@@ -130,7 +130,7 @@ def test_refused_for_the_rate_everything_waits_a_minute() -> None:
         box((0, alert("a")), (NOW, ev.AlertTried(id="a")), (NOW, limited), (NOW, alert("b", "critical")))
     )
     found = next_delivery(waiting_ones, (), WECOM, NOW + 1)
-    assert found == Wait(until=NOW + 60, reason=Message("notify.queued", id="b"))
+    assert found == Wait(until=NOW + 60, reason=Message("notify.queued"))
 
 
 def test_the_rate_budget_is_the_robots_not_the_runs() -> None:

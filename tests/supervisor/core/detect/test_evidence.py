@@ -444,3 +444,4 @@ def test_where_nothing_runs_there_is_nothing_to_look_at() -> None:
 def test_the_hook_is_not_the_programs_own_code() -> None:
     hook = Frame(name="waitpid", file="/dev/shm/run/hook/ciuic_hook/startup.py", line=120)
     assert place([hook, Frame(name="main", file="/home/train.py", line=8)]) == ("main", "train.py:8")
+    assert place([hook]) == ("", "")

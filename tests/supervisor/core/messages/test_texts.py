@@ -579,8 +579,8 @@ NO_KEY = ev.AlertFailed(id="a", errcode=0, reason="alerts are not configured (se
         ((_queued(),), "Alert pending (info): completed", "告警待发送（提示）：训练完成"),
         (
             (_queued(), ev.AlertTried(id="b", also=("a",))),
-            "Alert sent (info): completed",
-            "告警已发送（提示）：训练完成",
+            "Alert raised (info): completed",
+            "触发告警（提示）：训练完成",
         ),
     ],
 )
@@ -597,8 +597,8 @@ def test_a_failed_try_is_not_shown_as_sent() -> None:
     outage, delivered = replace(NO_KEY, permanent=False), ev.AlertDelivered(id="b", also=("a",))
     assert lines(outage)[0] == "Alert pending (info): completed"
     assert lines(NO_KEY)[0].startswith("Alert not sent")
-    assert lines(outage, delivered)[::2] == ["Alert sent (info): completed", "Alert delivered on a retry"]
-    assert lines(replace(outage, receiver="other"), delivered)[::2] == ["Alert sent (info): completed"]
+    assert lines(outage, delivered)[::2] == ["Alert raised (info): completed", "Alert delivered on a retry"]
+    assert lines(replace(outage, receiver="other"), delivered)[::2] == ["Alert raised (info): completed"]
 
 
 def test_an_overtaken_supervisors_event_is_not_told() -> None:
