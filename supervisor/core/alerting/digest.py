@@ -1,11 +1,11 @@
-"""The daily digest of one run: state, step, effective training time, failures and lost time by cause.
+"""The daily digest of one run: state, warnings, step, effective training time, failures and lost time by cause.
 
 Each run puts its own line into its outbox when the reader's hour has come; the outbox of the robot makes one message
 of all of them.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from contract.config import RunConfig
 from contract.config.sections.alerts import Receiver
@@ -20,6 +20,7 @@ from supervisor.core.messages._labels import label
 from supervisor.core.messages.truncate import cut, duration, truncation_note
 from supervisor.core.model._goodput import lost_time, seconds_lost, steps_recorded
 from supervisor.core.model._step import shown_step
+from supervisor.core.model.condition import URGENT, Condition
 from supervisor.core.model.observation import Observation
 
 _DAY_S = 86_400.0
@@ -27,7 +28,11 @@ _LINE_BYTES = 400
 
 
 def digests(
-    history: History, observation: Observation, config: RunConfig, now: float
+    history: History,
+    observation: Observation,
+    config: RunConfig,
+    now: float,
+    conditions: Callable[[], Iterable[Condition]] = tuple,
 ) -> tuple[AlertQueued, ...]:
     """One for each receiver whose hour has come and that has not had this day's. A run that is over comes once."""
     found = []
@@ -35,7 +40,7 @@ def digests(
         due = digest_day(receiver, now)
         if due is None or not history.run or not _wanted(history, receiver, *due):
             continue
-        line = _line(history, observation, config, now)
+        line = _line(history, observation, config, now, sum(it.severity in URGENT for it in conditions()))
         text = {lang: cut(localize(line, lang), _LINE_BYTES, truncation_note(lang)) for lang in LANGUAGES}
         found.append(
             AlertQueued(
@@ -58,8 +63,8 @@ def _wanted(history: History, receiver: Receiver, day: str, at: float) -> bool:
     return not history.state.final or (history.state_at > at - _DAY_S and not told_since)
 
 
-def _line(history: History, observation: Observation, config: RunConfig, now: float) -> str:
-    parts = [label("state", history.state)]
+def _line(history: History, observation: Observation, config: RunConfig, now: float, urgent: int) -> str:
+    parts = [label("state", history.state), Message("alert.digest_warnings", count=urgent) if urgent else ""]
     step, target = shown_step(history, observation, config), history.target_steps
     if step is not None:
         reached = f"{step}/{target}" if target else f"{step}"

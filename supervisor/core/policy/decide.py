@@ -67,7 +67,8 @@ def decide(
     if not config.metadata.watched:
         return answers
     case = Case(history=history, observation=observation, verdict=verdict, config=config, now=now)
-    answers += tuple(Tell(alert=alert) for alert in digests(history, observation, config, now))
+    daily = digests(history, observation, config, now, lambda: conditions.conditions(case))
+    answers += tuple(Tell(alert=alert) for alert in daily)
     plan = (
         *_warnings.alerts(history),
         *case.alert(conditions.of_run(case)),

@@ -30,7 +30,8 @@ from supervisor.view.effective_state import coming, snapshot
 from supervisor.view.snapshot import RunSeen
 from tests.matrix import cases
 from tests.supervisor.conftest import bare_run, config_of
-from tests.supervisor.core.make import events
+from tests.supervisor.core.make import events, history
+from tests.supervisor.core.world import alerts_for
 from tests.supervisor.dashboard.conftest import browser  # noqa: F401
 from tests.supervisor.dashboard.scenes import page_of
 from tests.supervisor.dashboard.test_browser import view, visit  # noqa: F401
@@ -141,6 +142,13 @@ def test_a_condition_is_in_every_view(root, view, printed, monkeypatch, capsys, 
     advice = getattr(condition.advice, "args", {}).get("fix", condition.advice)
     for name, text in detailed.items():
         assert flat(localize(advice, lang)) in flat(text), f"{name}:\n{text}"
+
+
+def test_the_daily_digest_counts_the_warnings():
+    config = config_of(alerts={"wecom": [{"digest": "02:45", "time_zone": "UTC"}]})
+    alerts = alerts_for(history(*SCENES["inexact_resume"].events), config=config)
+    [digest] = [alert for alert in alerts if alert.key.startswith("digest")]
+    assert ", 1 warning (see ciuic status), step 10" in digest.text["en"]
 
 
 def test_every_kind_has_a_scene_and_a_row_in_the_manual():
