@@ -3,6 +3,7 @@
 import re
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 
 from contract.messages import join
 from supervisor.core.messages.truncate import one_line
@@ -13,7 +14,7 @@ _LINE_BYTES, _COMPARED, _KEPT_LINES = 2000, 200, 200
 
 
 class ConditionLines:
-    """Each is said once, unless the line of an event has said it. Those that last are said at the end."""
+    """Each is said once, as far as the line of an event has not said it. Those that last are said at the end."""
 
     def __init__(self) -> None:
         self._known: set[tuple[str, str]] = set()
@@ -24,25 +25,32 @@ class ConditionLines:
         for item in view.conditions:
             name = (item.kind, item.key or re.sub(r"\d+", "", item.reason))
             noticed = view.verdict.told and item.reason == view.verdict.reason  # an event, with other figures
-            if not (name in self._known or item.lasting or item.severity == "note" or noticed):
-                self._new.append(item)
+            if not (name in self._known or (item.lasting and not item.key) or item.severity == "note"):
+                self._new.append(replace(item, reason="") if noticed else item)
             self._known.add(name)
 
     def after(self, news: Sequence[str]) -> list[str]:
         """The lines of events, and then those of the new conditions."""
         self._said.extend(one_line(line, _LINE_BYTES) for line in news)
         new, self._new = self._new, []
-        return [*news, *(_line(item) for item in new if not self._was_said(item))]
+        lines = (
+            _line(
+                "" if self._was_said(it.reason, *it.lines[:1]) else it.reason,
+                "" if self._was_said(it.advice) else it.advice,
+            )
+            for it in new
+        )
+        return [*news, *filter(None, lines)]
 
     def at_end(self, view: RunView) -> list[str]:
         self.note(view)
         lasting = (item for item in view.conditions if item.lasting and item.reason not in view.reason)
-        return [*self.after(()), *(one_line(item.reason, _LINE_BYTES) for item in lasting)]
+        return [*self.after(()), *(_line(item.reason, item.advice) for item in lasting)]
 
-    def _was_said(self, item: Condition) -> bool:
-        texts = [one_line(text, _LINE_BYTES)[:_COMPARED] for text in (item.reason, *item.lines[:1])]
-        return any(text in line for text in texts for line in self._said)
+    def _was_said(self, *texts: str) -> bool:
+        starts = [one_line(text, _LINE_BYTES)[:_COMPARED] for text in texts]
+        return any(start in line for start in starts for line in self._said)
 
 
-def _line(item: Condition) -> str:
-    return join([one_line(item.reason, _LINE_BYTES), item.advice], "lines")
+def _line(reason: str, advice: str) -> str:
+    return join([one_line(reason, _LINE_BYTES), advice], "lines")

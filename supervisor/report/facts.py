@@ -31,6 +31,7 @@ from supervisor.report.outputs import (
 from supervisor.view.incidents import incidents
 from supervisor.view.run_view import RunView
 from supervisor.view.status import alerts, summary
+from supervisor.view.summary import recommendation
 
 VERSION: Final = 1
 
@@ -42,6 +43,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
     return {
         "version": VERSION,
         **summary(view),
+        "advice": recommendation(view, "ciuic") or None,
         "name": config.run.name if config else view.run,
         "labels": dict(config.metadata.labels) if config else {},
         "made_at": round(view.at, 3),

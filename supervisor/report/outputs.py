@@ -150,6 +150,7 @@ class Metrics(TypedDict):
 
 class ReportOutput(Summary):
     version: Literal[1]
+    advice: str | None
     name: str
     labels: dict[str, str]
     made_at: float

@@ -2,6 +2,7 @@
 
 import json
 import statistics
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from importlib.resources import files
@@ -83,16 +84,22 @@ def _header(facts: Facts, language: str) -> Markup:
         el("p", f"{moment(facts['created_at'])} – {moment(_end(facts))}; {made}", class_="dim"),
         el("p", labels, class_="dim") if labels else None,
         *map(_condition, beside_reason(facts)),
+        el("p", _prose(text("view.next", language, text=facts["advice"])), class_="next")
+        if facts["advice"]
+        else None,
     )
 
 
 def _condition(item: Facts) -> Markup:
-    parts = (item["advice"] or "").split("`")
-    advice = [el("code", part) if at % 2 else part for at, part in enumerate(parts)]
-    look = "note" if item["severity"] in URGENT else "dim"
+    advice = el("small", _prose(item["advice"])) if item["advice"] else None
     return el(
-        "p", item["reason"], el("small", advice) if item["advice"] else None, class_=f"condition {look}"
+        "p", item["reason"], advice, class_=f"condition {'note' if item['severity'] in URGENT else 'dim'}"
     )
+
+
+def _prose(sentence: str) -> Markup:
+    """Its commands stand in backticks."""
+    return join(*(el("code", part) if at % 2 else part for at, part in enumerate(sentence.split("`"))))
 
 
 def _tiles(facts: Facts, language: str) -> Markup:
@@ -116,7 +123,7 @@ def _tiles(facts: Facts, language: str) -> Markup:
         (len(starts) if complete else unknown, "starts"),
         (_median(faults, "detection_s", language), "median-detection"),
         (_median(faults, "restart_s", language), "median-restart"),
-        (seconds(_longest(starts, facts), language), "longest"),
+        (seconds(_longest(facts), language), "longest"),
     )
     return el(
         "div",
@@ -135,13 +142,17 @@ def _median(faults: Sequence[Facts], key: str, language: str) -> str:
     return seconds(statistics.median(item[key] for item in faults) if faults else None, language)
 
 
-def _longest(starts: Sequence[Facts], facts: Facts) -> float | None:
-    """The longest training of one generation: to its failure, of the newest to now."""
+def _longest(facts: Facts) -> float | None:
+    """The longest training of one generation: to its failure, to the end of its job, or to now."""
     spans = [
         max(0.0, end - (item["detected_s"] or 0.0) - item["resumed_at"])
-        for item in starts
+        for attempt in facts["attempts"]
+        for item in attempt["generations"]
         if item["resumed_at"] is not None
-        and (end := item["failed_at"] or (_end(facts) if item is starts[-1] else None)) is not None
+        and (
+            end := item["failed_at"]
+            or (item is attempt["generations"][-1] and (attempt["ended_at"] or _end(facts)))
+        )
     ]
     return max(spans, default=None)
 
@@ -214,9 +225,17 @@ def _charts(facts: Facts, language: str) -> Markup:
 
 def _lost(facts: Facts, language: str) -> Markup:
     columns = ("detection_s", "restart_s", "repeated_s", "queue_s")
-    rows: list[list[Any]] = [
-        [localize(label("cause", row["cause"]), language), row["failures"], *(row[key] for key in columns)]
-        for row in facts["lost_time"]
+    counts, costs = (
+        Counter(item["cause"] for item in facts["incidents"]),
+        {it["cause"]: it for it in facts["lost_time"]},
+    )
+    rows: list[list[Any]] = [  # the cost of a restart that fails is that of the failure before it
+        [
+            localize(label("cause", cause), language),
+            counts[cause],
+            *(costs.get(cause, {}).get(key, 0.0) for key in columns),
+        ]
+        for cause in costs | counts
     ]
     if stalled_s := facts["effective_time"]["stalled_s"]:
         rows.append([localize(label("verdict", "stalled"), language), 0, stalled_s, 0.0, 0.0, 0.0])
@@ -280,9 +299,10 @@ def _starts(facts: Facts, language: str) -> Markup:
     cells = []
     for attempt, item in starts:
         name, nodes = f"{attempt['number']}.{item.get('number', '-')}", ", ".join(item.get("nodes", []))
-        last = facts["metrics"]["last_steps"].get(name, item.get("failed_step"))
-        if item is starts[-1][1] and item.get("first_step") is not None and not item["failure"]:
-            last = facts["step"]
+        last = item.get("failed_step")
+        if item.get("first_step") is not None:
+            newest = item is starts[-1][1] and not item["failure"]
+            last = facts["step"] if newest else facts["metrics"]["last_steps"].get(name, last)
         why = _why(attempt, item, told, language)
         cells.append(
             [name, attempt["job_id"], nodes, item.get("first_step"), last, _failure(item, language), why]

@@ -124,6 +124,7 @@ def test_the_last_failure_of_a_failed_run_is_the_same_in_the_dashboard_and_the_r
     assert [shown[at] for at in (1, 3, 5, 6, 7)] == [reported[at] for at in (1, 3, 5, 6, 7)]
     assert (shown[5], facts["incidents"][-1]["restart_s"]) == ("-", None), "no restart has followed"
     assert re.search(r"\d", shown[7])
+    assert f"ciuic resume {run.run_id}" in text_of(view, "header .next")
     assert restarts == view.locator("rect.restart").count() == 2, "both parts of the first restart"
 
 
@@ -137,6 +138,27 @@ def test_the_report_ends_each_generation_and_its_sums_add_up(root, view):  # noq
     assert cells(view, "table:has(th:text-is('to step')) tbody tr:last-child")[4] == str(facts["step"])
     causes = "table:has(th:text-is('faults')) tbody"
     assert cells(view, f"{causes} tr:first-child")[1:] == cells(view, f"{causes} tr:last-child")[1:]
+
+
+def test_the_report_counts_a_failed_restart_under_its_own_cause_and_a_paused_job_as_training(root, view):  # noqa: F811
+    run = bare_run(root, "r-1")
+    run.attempt(1).path.mkdir()
+    at = {"attempt": 2, "members": ("n0",), "master": "n0", "port": 1}
+    timed = [
+        *((0, body) for body in BEGUN),
+        (100, ev.AttemptEnded(attempt=1, job_state="ended-failed", reason="paused")),
+        (200, ev.AttemptIntended(attempt=2, tag="t", reason="")),
+        (200, ev.GenerationWent(generation=1, **at)),
+        (210, failure(attempt=2, cause="signal")),
+        (211, ev.GenerationWent(generation=2, **at)),
+        (212, failure(attempt=2, generation=2, cause="checkpoint")),
+        (213, ev.StateChanged(state="failed", reason="")),
+    ]
+    lines = (ev.Event(seq=n, time=1000.0 + at, epoch=1, body=it) for n, (at, it) in enumerate(timed, 1))
+    run.journal.write_bytes(b"".join(map(encode, lines)))
+    view.set_content(report_page(report_facts(run, time.time(), time.monotonic()), "en"))
+    assert cells(view, "table:has(th:text-is('faults')) tbody")[1::6] == ["1", "1", "2"]
+    assert view.locator(".tiles div", has_text="longest").locator("b").inner_text() == "100 s"
 
 
 def test_the_report_shows_the_steps_that_a_generation_has_trained(root, view):  # noqa: F811

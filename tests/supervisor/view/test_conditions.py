@@ -140,7 +140,7 @@ def test_a_condition_is_in_every_view(root, view, printed, monkeypatch, capsys, 
     for name, text in (detailed | ({} if condition.severity == "note" else brief)).items():
         assert reason in flat(text), f"{name}:\n{text}"
     advice = getattr(condition.advice, "args", {}).get("fix", condition.advice)
-    for name, text in detailed.items():
+    for name, text in (detailed | {"--follow": brief["--follow"]}).items():
         assert flat(localize(advice, lang)) in flat(text), f"{name}:\n{text}"
 
 
