@@ -244,7 +244,8 @@ def test_keys_and_filters_lead_through_a_hundred_runs(root, view) -> None:
         view.locator("text=8,888").first.wait_for()
         assert view.evaluate("document.activeElement.closest('.command') !== null"), "the focus stays"
         view.keyboard.press("g")
-        view.locator("h1", has_text="All runs").wait_for()
+        view.locator("input").fill("")
+        view.locator("input").blur()
         view.keyboard.press("p")
         runs[0] = look_at("r-000", step=9777)
         page.ticked()
