@@ -8,6 +8,7 @@ import pytest
 from contract.checkpoints.manifest import directories, examine
 from contract.journaling._events import CheckpointSeen
 from contract.journaling._warnings import Warned
+from contract.messages.compose import byte_count
 from tests.disks import small_disk
 from tests.end_to_end.conftest import RECIPE
 from tests.end_to_end.small import SMALL
@@ -57,7 +58,7 @@ def test_the_warning_names_the_room_and_is_withdrawn(harness, out):
     run = start(harness, "keep", 2)
     reason = warning(run, "disk")
     assert reason.startswith(f"the save at step 20 will fail: {out} has")
-    assert reason.args["free"] == shutil.disk_usage(out).free / 1e9
+    assert reason.args["room"] == byte_count(shutil.disk_usage(out).free)
     assert reason in run.status()["warning"]
     (out / "ballast").unlink()
     run.wait(lambda: not run.history().warnings, "the withdrawal")
@@ -75,7 +76,9 @@ def test_the_whole_run_is_forecast_at_the_first_save(harness, out, kind, kept):
     run = start(harness, kind, kept)
     reason = warning(run, "disk_later")
     assert reason.startswith("the save at step 30 will fail")
-    assert reason.args["needed"] == pytest.approx((2 if kind == "keep" else 3) * SIZE / 1e9, rel=0.02)
+    needed = run.heartbeats()[0].health["disk"]["needed"]
+    assert needed == pytest.approx((2 if kind == "keep" else 3) * SIZE, rel=0.02)
+    assert reason.args["total"] == byte_count(needed)
     assert "disk" not in run.history().warnings
     first.open()
     assert warning(run, "disk").startswith("the save at step 30 will fail")
