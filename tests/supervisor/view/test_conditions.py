@@ -6,6 +6,7 @@ import re
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -75,10 +76,15 @@ def staged(root, scene, monkeypatch):
 
 def followed(run, scene, monkeypatch, capsys):
     """What `--follow` says of a run that ends after one look."""
+
+    def end_run(_seconds):
+        run.journal.write_bytes(b"".join(journal_lines(scene)))
+
     with monkeypatch.context() as patch:
         patch.setattr(_follow.ForegroundSupervisor, "ensure", lambda _: "")
         patch.setattr(_follow, "_leave_on_signals", lambda _: None)
-        patch.setattr(time, "sleep", lambda _: run.journal.write_bytes(b"".join(journal_lines(scene))))
+        # Not `time.sleep` itself, which other threads of this process call too.
+        patch.setattr(_follow, "time", SimpleNamespace(**vars(time) | {"sleep": end_run}))
         _follow.follow(_follow.Followed(run=run, interrupts=None, seq=0, attempt=1))
     return capsys.readouterr().err
 

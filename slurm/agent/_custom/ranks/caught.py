@@ -95,7 +95,7 @@ class CaughtFailure:
 
     def _follows(self, rank: Rank | None) -> bool:
         """Whether it was started after the failure, which is noticed a moment late."""
-        if rank is None or (self._rank and rank.seen_at <= self._rank.seen_at):
+        if rank is None or (self._rank and _order(rank) <= _order(self._rank)):
             return False
         return time.monotonic() - rank.process.age_s > self._exits[0].ended_s - _LATE_S
 
@@ -104,6 +104,11 @@ class CaughtFailure:
         return bool(
             own and other and own.parent == other.parent and other.world_size > 1
         ) and not self._follows(rank)
+
+
+def _order(rank: Rank) -> tuple[float, int]:
+    """Ranks that were found together belong to one launch, unless each trains alone."""
+    return rank.seen_at, rank.process.started if rank.world_size == 1 else 0
 
 
 def _has_trained(rank: Rank) -> bool:

@@ -68,6 +68,8 @@ class Parents:
         found: list[Parent] = []
         names, commands = set[str](), [one.pid for one in workers]
         below = program_of(Process(pid=pid))
+        if parent in commands and not program_of(command := Process(pid=parent)).arguments:  # it has ended
+            return (Parent(process=command),) if has_fallback(self.script, names) else ()
         while pid not in commands and parent not in {1, os.getpid()} and (process := read_process(parent)):
             if process.parent == os.getpid():  # the fork server, which a rank below its keeper names
                 break
