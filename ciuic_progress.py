@@ -149,10 +149,10 @@ class PageReading:
 class WorkerPage:
     """A mapped page, for the worker that marks it and the agent that reads it.
 
-    `listener` hears the word of each region of the step that begins, while a profile is made.
+    `listener` hears the word of each region of the step that begins.
     """
 
-    listener: Callable[[str], None] | None
+    listener: Callable[[str], object] | None
 
     def __init__(self, path: Path) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -42,6 +43,7 @@ class _Counts:
 
 
 _counts = _Counts()
+timed: Callable[[Callable[..., Any]], Callable[..., Any]] | None = None  # makes a call count as waiting
 
 
 @cache
@@ -80,7 +82,13 @@ def _watch_waits(base: Any) -> None:
         finally:
             _counts.awaited = None
 
-    base.wait = wait
+    base.wait = timed(wait) if timed else wait
+
+
+def stage() -> int:
+    """0 for a rank that neither sends nor receives; 2 if it does so with lower ranks only, and otherwise 1."""
+    upwards = [(call == "send") == (sender < receiver) for call, _, _, sender, receiver in _counts.made]
+    return 0 if not upwards else 1 if any(upwards) else 2
 
 
 def recorded() -> list[tuple[_Channel, int, bool]]:

@@ -45,6 +45,7 @@ _FRAMEWORKS = {
 # The same, for what needs pids that the agent can see.
 _PROCESSES = {
     "torch.distributed.distributed_c10d": "adapters.distributed.watch_process_group",
+    "torch.distributed.c10d_logger": "_runtime.collectives.instrument",
     "torch.multiprocessing.spawn": "adapters.distributed.watch_spawn",
     "torch.utils.file_baton": "adapters.build_locks.instrument",
 }

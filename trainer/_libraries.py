@@ -19,6 +19,11 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")  # models are built from the config
 warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed\..*")
 gc.disable()  # the imports create many objects and hardly any garbage
 
+from ciuic_hook._runtime import collectives
+from ciuic_hook.imports import after_import
+
+after_import(collectives.LOGGER, collectives.instrument)
+
 import torch
 
 from trainer import driver

@@ -10,8 +10,10 @@ from typing import Any
 
 from ciuic_hook._progress import Capability
 from ciuic_hook._runtime.batches import Record
+from ciuic_hook._runtime.flops import flop_facts
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.schedule import following
+from ciuic_hook._runtime.stopwatch import stopwatch
 from ciuic_progress import StopFlag, WorkerPage
 from contract.config import RunConfig
 from contract.data.sampling import Taken
@@ -90,6 +92,11 @@ class Training:
     def train(self, progress: Progress) -> ExitCode:
         """Train from `progress` to the run's target, or until all ranks agree to save and leave."""
         compiler = compiler_of(self.engine.module)
+        stopwatch.start(os.environ.get("CIUIC_PAGE", ""))
+        self.page.listener = stopwatch.enter
+        if self.ranks.device.type == "cuda":
+            stopwatch.device = self.ranks.device
+            stopwatch.facts |= flop_facts(self.engine.module, self.ranks.device)
         try:
             with compiler.marking(self.page) if compiler else nullcontext():
                 code = self._train(progress, compiler)
@@ -98,6 +105,7 @@ class Training:
             if self.replay and isinstance(error, NumericsError):
                 raise self.replay.explained(error, sound=self.watch.sound) from None
             raise
+        stopwatch.write()
         self.profiler.close()
         return code
 
@@ -146,6 +154,8 @@ class Training:
                 self.hot.take_over(progress.step)
             if decision.leave:
                 return ExitCode.SAVED
+            if not last:  # the final save and evaluation are no cost of a step
+                stopwatch.stepped()
             self.profiler.between(progress.step, meet=lambda: self.ranks.sums(0))
         return ExitCode.FINISHED
 

@@ -1,7 +1,6 @@
 """One optimizer step: accumulate, agree, update or not. Division and token counts are ours, not DeepSpeed's."""
 
 import math
-import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import astuple, dataclass
@@ -10,6 +9,7 @@ from typing import Any
 import torch
 from torch.profiler import record_function
 
+from ciuic_hook._runtime.stopwatch import stopwatch
 from ciuic_progress import WorkerPage
 from contract.states import Phase
 from trainer.batch.clock import Clock
@@ -223,11 +223,9 @@ def _begin_again(engine: Any, ranks: Ranks, short: str) -> None:
 
 
 def _agreed(ranks: Ranks, page: WorkerPage, *numbers: float) -> list[float]:
-    """The sums over all ranks. Standing here is waiting for the slowest: the page tells it apart from work."""
+    """The sums over all ranks."""
     page.region("agree")
-    begun = time.monotonic_ns()
     found = ranks.sums(*numbers)
-    page.waited(time.monotonic_ns() - begun)
     page.region()
     return found
 
@@ -256,6 +254,7 @@ def _accumulate(
         clock.mark()
         batch = on_host.to(device, non_blocking=True)
         packed = batch if isinstance(batch, Packed) else None
+        stopwatch.count(batch.inputs if isinstance(batch, Packed) else batch[:, 1:])
         with routers.watching(packed), instruments.indexers.watching():
             loss = summed_loss(engine, batch)
         balance, ahead = routers.balance_loss(len(batch)), take_ahead_loss(engine.module)

@@ -1,7 +1,7 @@
 """Liveness of any torch program: optimizer steps, batches and forward calls move the progress counter.
 
-A permanent forward hook would slow down every module call and enter compiled graphs. So a thread sets one only
-when the counter stands still, and it removes itself at the first call. Once anything is compiled it is never set.
+A permanent forward hook would slow down every module call and enter compiled graphs. So one is set only when
+the counter stands still or a step is timed, and it removes itself at the first call. Once anything is compiled it is never set.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ _COMMUNICATION = (
 )
 STEPPED = threading.Event()  # set by this process's first optimizer step
 counted: dict[str, Any] = {}  # fields for the rank's record, which the training thread has no time to write
+on_forward: Callable[..., object] | None = None  # hears the model and the arguments of each call that is seen
 
 
 def _tick() -> None:
@@ -100,19 +101,22 @@ class _ForwardProbe:
 
 _probe = _ForwardProbe()
 os.register_at_fork(after_in_child=_probe.after_fork)
+await_forward = _probe.arm
 
 
-def _before_forward(*_: object) -> None:
+def _before_forward(model: Any, inputs: Any) -> None:
     if not is_compiling():
         _probe.disarm()
         tick()
+        if on_forward is not None:
+            on_forward(model, inputs)
 
 
 def watch_compiler(dynamo: Any) -> None:
-    def call_compiled(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def call_compiled(original: Callable[..., Any], model: Any, /, *args: Any, **kwargs: Any) -> Any:
         _probe.forbid()
-        tick()
-        return original(*args, **kwargs)
+        _before_forward(model, args)
+        return original(model, *args, **kwargs)
 
     if not hasattr(dynamo, "on_compile_start"):  # before torch 2.3
         _probe.forbid()

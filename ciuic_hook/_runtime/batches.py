@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import sys
 import zlib
@@ -30,10 +29,10 @@ _FEWEST, _RECENT = 3, 64  # batches from which the usual one is taken
 class Record:
     """One line of JSON. What follows it in the file is left over from a longer one."""
 
-    def __init__(self, page: str) -> None:
+    def __init__(self, page: str, suffix: str = SUFFIX) -> None:
         self._file = -1
         with contextlib.suppress(OSError):
-            self._file = os.open(page and page + SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            self._file = os.open(page and page + suffix, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
 
     def write(self, **facts: Any) -> None:
         with contextlib.suppress(OSError):
@@ -233,15 +232,20 @@ def _checksum(indices: list[int]) -> int:
 
 def _shapes(batch: Any) -> tuple[int, str]:
     """The number of values, and the shapes of the largest tensors."""
-    found = sorted(islice(_tensors(batch, "", 3), 16), key=lambda item: -math.prod(item[1]))
-    words = (f"{name} {'×'.join(map(str, shape))}".strip() for name, shape in found[:_FIELDS])
-    return sum(math.prod(shape) for _, shape in found), ", ".join(words)
+    found = sorted(named_tensors(batch), key=lambda item: -item[1].numel())
+    words = (f"{name} {'×'.join(map(str, item.shape))}".strip() for name, item in found[:_FIELDS])
+    return sum(item.numel() for _, item in found), ", ".join(words)
 
 
-def _tensors(value: Any, name: str, depth: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+def named_tensors(batch: Any) -> list[tuple[str, Any]]:
+    """A batch's first tensors, each with its key or an empty name."""
+    return list(islice(_tensors(batch, "", 3), 16))
+
+
+def _tensors(value: Any, name: str, depth: int) -> Iterator[tuple[str, Any]]:
     if isinstance(value, sys.modules["torch"].Tensor):
         if value.dim() and not value.is_nested:
-            yield name, tuple(value.shape)
+            yield name, value
     elif depth and isinstance(value, Mapping):
         for key in islice(value, 16):
             field = key[:32] if isinstance(key, str) and key.isidentifier() else ""

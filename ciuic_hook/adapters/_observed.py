@@ -26,6 +26,7 @@ from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.capture import capturing
 from ciuic_hook._runtime.weights import is_sharded
 from ciuic_hook.adapters._steps import steps
+from ciuic_hook.adapters.phases import saving
 from ciuic_hook.resume._entries import DCP, ENGINE, FABRIC, Entry, Kind, newest, of_kind
 from ciuic_hook.resume._job import Job, current_job, stop
 from ciuic_hook.resume._protection import SMALL, stamps
@@ -379,7 +380,7 @@ def outermost(phase: Phase) -> Iterator[None]:
 
 def save(call: Call | None, run: Callable[[], Any], done: Callable[[Any], bool] | None = None) -> Any:
     """`call` None: it writes nothing that could be recorded. `done` judges the result of `run`."""
-    with outermost(Phase.SAVE):
+    with saving(), outermost(Phase.SAVE):
         key = None
         if call is not None and observer(call.framework):
             watch.run(watch.saving)

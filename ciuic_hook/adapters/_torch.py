@@ -14,8 +14,10 @@ from ciuic_hook._log import attempt, note
 from ciuic_hook._runtime import activity, batches, workers
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
+from ciuic_hook._runtime.stopwatch import FEATURE as _TIMING
+from ciuic_hook._runtime.stopwatch import stopwatch
 from ciuic_hook._runtime.trials import MAY_DIVERGE
-from ciuic_hook.adapters import _loss, _observed
+from ciuic_hook.adapters import _loss, _observed, phases
 from ciuic_hook.adapters import _steps as counting
 from ciuic_hook.adapters._state.passed_phases import PassedPhases
 from ciuic_hook.adapters._steps import Steps, steps
@@ -41,7 +43,8 @@ def instrument(torch: Any) -> None:
         "optim.Optimizer.__init__": _construct_optimizer,
         "utils.data.dataloader._BaseDataLoaderIter.__next__": _next_batch,
         "utils.data.dataloader._BaseDataLoaderIter._next_index": batches.next_index,
-        "utils.data.dataloader._MultiProcessingDataLoaderIter.__init__": workers.construct,
+        "utils.data.dataloader._MultiProcessingDataLoaderIter.__init__": _start_workers,
+        "nn.Module.eval": phases.evaluate,
         "autograd.backward": _backward,
         "nn.utils.clip_grad_norm_": _clip,
         f"{scaler}.scale": _scale,
@@ -54,6 +57,7 @@ def instrument(torch: Any) -> None:
     # Also under the names by which they are pickled.
     torch.nn.utils.clip_grad.clip_grad_norm_ = torch.nn.utils.clip_grad_norm_
     torch.serialization.save, torch.serialization.load = torch.save, torch.load
+    attempt(_TIMING, phases.instrument, torch)
     atexit.register(_at_exit)
     os.register_at_fork(after_in_child=_after_fork)
     after_import("torch._dynamo", activity.watch_compiler)
@@ -96,9 +100,15 @@ def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args
 
 
 def _next_batch(original: Callable[..., Any], iterator: Any, /) -> Any:
-    result = batches.next_batch(original, iterator)
+    with phases.reading(iterator, getattr(iterator, "_dataset", None)) as batch:
+        batch.append(batches.next_batch(original, iterator))
     activity.tick()
-    return result
+    return batch[0]
+
+
+def _start_workers(original: Callable[..., None], iterator: Any, /, loader: Any) -> None:
+    with phases.reading(iterator, loader.dataset):
+        workers.construct(original, iterator, loader)
 
 
 def _after_optimizer_step(optimizer: Any, *_: object) -> None:
@@ -111,6 +121,8 @@ def _after_optimizer_step(optimizer: Any, *_: object) -> None:
         activity.optimizer_stepped()
         if (followed := batches.Batches.active) is not None:
             attempt(batches.FEATURE, followed.updated)
+        if inside.isdisjoint(("engine", "backward")):
+            attempt(_TIMING, phases.tracker.updated, optimizer)
 
 
 def _begin_count(optimizer: Any) -> bool:
@@ -125,13 +137,15 @@ def _begin_count(optimizer: Any) -> bool:
 def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
     if "backward" in inside:  # activation checkpointing
         return original(*args, **kwargs)
+    loss = args[0] if args else kwargs.get("tensors")
+    loss = loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss
     inside.add("backward")
+    hook = attempt(_TIMING, phases.tracker.backward, loss)
     try:
         original(*args, **kwargs)
     finally:
         inside.discard("backward")
-    loss = args[0] if args else kwargs.get("tensors")
-    loss = loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss
+        attempt(_TIMING, phases.tracker.backward_done, hook)
     watch.run(watch.backward, loss)
     attempt(_loss.FEATURE, _loss.note, loss)
     attempt(counting.FEATURE, steps.backward, loss)
@@ -171,7 +185,8 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
     watch.run(watch.saving)
     if guard is not None:
         attempt(_GUARDING, guard.saving, target)
-    result = original(*args, **kwargs)
+    with phases.saving():
+        result = original(*args, **kwargs)
     if guard is not None:
         attempt(_GUARDING, guard.saved, target, _observed.nested())
     watch.run(_saved, target)
@@ -195,6 +210,7 @@ def _saved(target: Any) -> None:
 
 
 def _at_exit() -> None:
+    attempt(_TIMING, stopwatch.write)
     if activity.counted and (rank := current()) is not None:
         attempt(counting.FEATURE, lambda: rank.update(**activity.counted))
     if not hasattr(sys, "last_value"):  # an exception says more, and may have left the device unusable

@@ -13,7 +13,8 @@ from typing import Any
 from ciuic_hook._log import attempt
 from ciuic_hook._programs import OBSERVED
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook.adapters import _loss, _observed
+from ciuic_hook._runtime.stopwatch import FEATURE as _TIMING
+from ciuic_hook.adapters import _loss, _observed, phases
 from ciuic_hook.adapters._observed import FEATURE as _RECORDING
 from ciuic_hook.adapters._observed import Call, Observer
 from ciuic_hook.adapters._repeating import renamer, repeater
@@ -119,6 +120,7 @@ def _update(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: 
         inside.discard("engine")
     watch.run(_updated, engine)
     _observed.tell(ENGINE, Observer.stepped, None)
+    attempt(_TIMING, phases.tracker.updated, engine)
     return result
 
 

@@ -24,7 +24,7 @@ NEEDED_HEALTH: dict[str, tuple[str, ...]] = {
     "times": (),
     "unfit": (),
 }
-INFORMATIVE_HEALTH = frozenset({"stage"})
+INFORMATIVE_HEALTH = frozenset({"stage", "timed"})
 QUOTED_NOTES = 3  # the last ones, which the supervisor gives as the reason why an agent has left
 PACKED = "packed_workers"  # all workers, compressed; `workers` is then empty
 _SHORTENED = "beat: shortened to fit"
@@ -66,6 +66,7 @@ def _reductions(value: dict[str, Any], limit: int) -> Iterator[None]:
     workers = value["workers"]
     for worker in workers:
         worker["spent"] = {}
+        worker.pop("details", None)
         if "save_error" in worker:
             worker["save_error"] = worker["save_error"][:40].encode("ascii", "replace").decode()
     yield

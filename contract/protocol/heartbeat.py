@@ -35,6 +35,7 @@ _AGENT_PHASES = {phase.value: phase for phase in AgentPhase}
 _SELDOM = {
     "busy": None,
     "quiet_s": None,
+    "details": "",
     "save_error": "",
     "source": Source.PROGRAM,
     "stand_in": False,
@@ -57,8 +58,8 @@ class WorkerBeat:
     `exit_code` is None while it lives; negative for a signal, as in `subprocess`. `exit_age_s` counts from
     the moment that the agent reaped it. `os_state`: the kernel's letter for the process (T: stopped, D: in an
     uninterruptible call), "" where it was not read. While the counter stands still, `busy` is how many cores the
-    process keeps busy and `quiet_s` for how long (s) it has neither read nor written; None: not measured. `spent`: phase word
-    (and `wait`, for other ranks) → mean seconds a step over the last minute; empty before that can be told.
+    process keeps busy and `quiet_s` for how long (s) it has neither read nor written; None: not measured. `spent`: mean
+    seconds a step by phase, lately; empty before that can be told. It and `details` are described in `speed.py`.
     `save_error`: why its newest checkpoint could not be written. `source`: where step, phase and loss come from.
     """
 
@@ -77,6 +78,7 @@ class WorkerBeat:
     busy: float | None = None
     quiet_s: float | None = None
     spent: Mapping[str, float] = field(default_factory=dict)
+    details: str = ""
     save_error: str = ""
     source: AnySource = Source.PROGRAM
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index

@@ -67,7 +67,8 @@ from supervisor.view.labels import command_name
 from supervisor.view.load import LOOK_S, observe, read, read_journal
 from supervisor.view.outputs import RunRow, rendered
 from supervisor.view.run_view import RunView, view_of
-from supervisor.view.status import run_row
+from supervisor.view.speed import speed_lines
+from supervisor.view.status import run_row, speed_output
 from supervisor.view.summary import recommendation, situation
 from supervisor.view.timeline import _in_context
 
@@ -507,6 +508,7 @@ class _Follower:
         for line in (
             join([self._run.run_id, one_line(situation(view, lang), 4 * _LINE_BYTES)], "colon"),
             "   ".join(localize(item) for item in figures if item),
+            *speed_lines(speed_output(view)),
             *self._conditions.at_end(view),
             Message("view.next", text=advice or details),
         ):

@@ -15,6 +15,7 @@ from rich.text import Text
 
 from contract.messages import Message, join, localize, restore_codes, text
 from contract.messages.compose import aside, because, byte_count
+from contract.protocol.speed import PHASES
 from contract.states import Phase, Source
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
@@ -32,6 +33,7 @@ from supervisor.view.labels import (
     number_ranges,
     signals_line,
 )
+from supervisor.view.speed import speed_lines
 
 Facts = Mapping[str, Any]
 _FEW_RANKS = 16
@@ -84,6 +86,7 @@ def _run(facts: Facts, trend: Trend | None, lang: str, unwatched_s: float | None
     parts += condition_lines(facts, localize(advice, lang))
     parts += [Text(line, style="yellow") for line in request_lines(facts, lang)]
     parts += _trend(trend, lang)
+    parts += _speed(facts["speed"], lang)
     for copy in facts["copies"]:
         parts.append(Text(_copy_line(copy, lang), style="yellow" if copy["trouble"] else ""))
     alerts = facts["alerts"]
@@ -197,6 +200,25 @@ def _trend(trend: Trend | None, lang: str) -> list[Part]:
         for title, values, shape, nan in found
         if values or nan
     ]
+
+
+def _speed(speed: Facts, lang: str) -> list[Part]:
+    """With a row for every rank while they are few; else for the first slow ones and the first others."""
+    lines = [Text(localize(line, lang)) for line in speed_lines(speed)]
+    slow, ranks = set(speed["slow_ranks"]), speed.get("ranks", [])
+    if len(ranks) > _FEW_RANKS:
+        ranks = [it for it in ranks if it["rank"] in slow][:8] + [
+            it for it in ranks if it["rank"] not in slow
+        ][:4]
+    rows = [
+        [
+            Text(f"rank {item['rank']}", style="red" if item["rank"] in slow else ""),
+            *(_plain(f"{1000 * item['phases'][phase]:.1f}") for phase in PHASES),
+        ]
+        for item in ranks
+    ]
+    titles = [text("speed.table", lang), *(text(f"speed.phase_{phase}", lang) for phase in PHASES)]
+    return [*lines[:1], *(Text("  ") + line for line in lines[1:]), Grid(titles=titles, rows=rows)]
 
 
 def _ranks(ranks: Sequence[Facts], lang: str) -> Grid:

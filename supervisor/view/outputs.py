@@ -25,6 +25,7 @@ _MESSAGES = frozenset(
         "resume_problem",
         "warning",
         "advice",
+        "unmeasured",
         "recovery",
         "journal_problems",
     }
@@ -182,6 +183,32 @@ class Incident(Coded):
     recovery: str | None
 
 
+class RankPhases(TypedDict):
+    """`phases`: seconds per step in data, forward, backward, optimizer, wait, other, save and evaluate."""
+
+    rank: int
+    node: str
+    phases: dict[str, float]
+
+
+class SpeedOutput(Coded):
+    """Null and empty until some steps are timed. With `slow_ranks`, `limited_by` is their own phase.
+
+    `reason` is the evidence, `advice` the next thing to try. Lists of runs have no `ranks`.
+    """
+
+    limited_by: Literal["compute", "data", "communication", "saves", "evaluation"] | None
+    slow_ranks: list[int]
+    step_s: float | None
+    samples_per_s: float | None
+    tokens_per_s: float | None
+    mfu: float | None
+    reason: str | None
+    advice: str | None
+    unmeasured: str | None
+    ranks: NotRequired[list[RankPhases]]
+
+
 class Summary(Coded):
     """The keys that status, explain and report share."""
 
@@ -199,6 +226,7 @@ class Summary(Coded):
     reduced: Reduced | None
     failures: int | None
     ettr: float | None
+    speed: SpeedOutput
 
 
 class RunRow(Summary):

@@ -16,6 +16,7 @@ from contract.states import JobState, RunState, Source, VerdictKind
 from supervisor.adapters.disk import disk_problem
 from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.messages._checks import clauses
+from supervisor.core.messages.speed import advice, evidence, unmeasured
 from supervisor.core.messages.translation import failures_of, translate
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model._capabilities import Capability, can
@@ -32,7 +33,8 @@ from supervisor.core.model.actions import Action
 from supervisor.core.model.condition import URGENT, Condition
 from supervisor.core.model.observation import JobLook, Observation
 from supervisor.core.model.signals import signal_of, witnesses
-from supervisor.core.model.status import idle_s, left_s, since_of
+from supervisor.core.model.speed import Speed, speed_of
+from supervisor.core.model.status import idle_s, left_s, since_of, target_of
 from supervisor.core.model.verdict import HALTED, Verdict
 from supervisor.core.policy.case import Case
 from supervisor.core.policy.commands.requests import newest_checkpoint
@@ -180,7 +182,19 @@ class RunView:
 
     @property
     def target_step(self) -> int | None:
-        return self.history.target_steps or None
+        return target_of(self.history, self.observation)
+
+    @cached_property
+    def speed(self) -> Speed | None:
+        return speed_of(self.observation)
+
+    @cached_property
+    def speed_words(self) -> tuple[str, str, str]:
+        """The evidence, the next thing to try, and what was not measured. Empty while the speed is unknown."""
+        if (speed := self.speed) is None:
+            return "", "", ""
+        missing = unmeasured(speed, max(self.rank_count, self._training.world_size))
+        return evidence(speed, speed.limit), advice(speed, speed.limit), missing
 
     @property
     def left_s(self) -> float | None:

@@ -27,6 +27,7 @@ from supervisor.view.outputs import (
     NewestCheckpoint,
     Replica,
     RunRow,
+    SpeedOutput,
     StatusOutput,
     Summary,
 )
@@ -60,7 +61,28 @@ def summary(view: RunView) -> Summary:
         "reduced": view.reduced,
         "failures": view.failures,
         "ettr": view.ettr,
+        "speed": speed_output(view),
     }
+
+
+def speed_output(view: RunView, *, ranks: bool = False) -> SpeedOutput:
+    speed, (reason, advice, unmeasured) = view.speed, view.speed_words
+    found: SpeedOutput = {
+        "limited_by": speed.limit.limited_by if speed else None,
+        "slow_ranks": sorted(item.rank for item in speed.limit.slow) if speed else [],
+        "step_s": speed.step_s if speed else None,
+        "samples_per_s": speed.per_second("samples") if speed else None,
+        "tokens_per_s": speed.per_second("tokens") if speed else None,
+        "mfu": speed.mfu if speed else None,
+        "reason": reason or None,
+        "advice": advice or None,
+        "unmeasured": unmeasured or None,
+    }
+    if ranks and speed:
+        found["ranks"] = [
+            {"rank": it.rank, "node": it.node, "phases": speed.phases(it)} for it in speed.ranks
+        ]
+    return found
 
 
 def _newest_checkpoint(view: RunView) -> NewestCheckpoint | None:
@@ -103,6 +125,7 @@ def status_output(view: RunView) -> StatusOutput:
     return {
         "version": 1,
         **run_row(view),
+        "speed": speed_output(view, ranks=True),
         "attempts": [_attempt(attempt, view) for attempt in view.history.attempts],
         "ranks": [
             {

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function, schedule
 
+from ciuic_hook._runtime.stopwatch import stopwatch
 from ciuic_progress import WorkerPage
 from contract.config.sections.profile import Profile
 from contract.installation import module_command
@@ -199,7 +200,7 @@ class _Capture:
         )
         self._profile.start()
         self._parts = Parts(network)
-        page.listener = self._enter
+        stopwatch.listener = self._enter
 
     def between(self, seconds: float | None) -> None:
         """A step has ended, after so many seconds."""
@@ -215,7 +216,7 @@ class _Capture:
     def detach(self) -> None:
         """Record no more regions and parts."""
         self._leave()
-        self._page.listener = None
+        stopwatch.listener = None
         self._parts.close()
 
     def stop(self, trace: Path) -> bool:

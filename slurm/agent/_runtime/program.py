@@ -15,6 +15,7 @@ from contract.messages import Message
 from contract.protocol._peers import SAVE_DUE
 from contract.protocol.control import Control, Go
 from contract.protocol.heartbeat import Beat
+from contract.protocol.speed import ENDED
 from contract.states import ControlPhase, ExitCode
 from slurm.agent._custom.workload import workload_of
 from slurm.agent._network import Link
@@ -42,6 +43,7 @@ from slurm.agent.workers.progress_records import (
     remove_hook,
     remove_pages,
 )
+from slurm.agent.workers.worker import Watched, Worker
 
 _RECENT_OUTPUT_S = 10.0
 _DISK_LOCAL_S, _DISK_S = 0.5, 5.0
@@ -99,6 +101,8 @@ class ProgramRunner:
         self._peer_signalled = self.completed = self._released = False
         self._unscheduled, self._finished_at = me.local or me.joined, float("inf")
         self._commands = CommandForwarder()
+        self._timed: dict[int, Watched] = {}  # by rank, like the next
+        self._ended: dict[int, tuple[object, ...]] = {}
         self._disk, self._leads = DiskWatch(run, config), False
         self._disk.start(_DISK_LOCAL_S if me.local else _DISK_S)
         self._folder = FolderWatch(run, _FOLDER_LOCAL_S if me.local else _FOLDER_S)
@@ -119,7 +123,7 @@ class ProgramRunner:
         self, go: Go, control: Control | None, link: Link, listener: socket.socket | None, now: float
     ) -> None:
         self._generation, job = go.generation, self._config.job
-        self._leads = go.members[0] == self._node
+        self._leads, self._timed, self._ended = go.members[0] == self._node, {}, {}
         launch = Launch(
             go=go,
             control=control,
@@ -206,7 +210,20 @@ class ProgramRunner:
         report = self.workload.report(now) if generation == self._generation else empty
         self._disk.seen = ((self._attempt, generation), report if self._leads else empty)
         self._folder.active = self._leads and any(item.exit_code is None for item in report.workers)
+        self._keep_times()
         return replace(report, parked=self.workload.parked)
+
+    @contained("phase times")
+    def _keep_times(self) -> None:
+        """A launched rank leaves the heartbeat when it ends. Where its time went stays."""
+        running = {worker.rank: worker for worker in self.workload.watched if not worker.stand_in}
+        for rank, worker in self._timed.items():
+            launched = running.get(rank) is not worker and not isinstance(worker, Worker)
+            if launched and (found := worker.spent(whole=True))[0]:
+                self._ended[rank] = (rank, *found)
+                facts = {"generation": self._generation, "ranks": list(self._ended.values())}
+                self._reporter.heartbeat.health(ENDED, facts, urgent=False)
+        self._timed = running
 
     def descriptors(self, now: float) -> Iterator[int]:
         """What wakes the loop: the fork server, and the workers' output.

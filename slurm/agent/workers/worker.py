@@ -3,8 +3,7 @@
 import math
 import os
 import signal
-from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -18,21 +17,11 @@ from contract.states import Phase, Source
 from slurm.agent.containment import contained
 from slurm.agent.workers.activity import Doing, Effort
 from slurm.agent.workers.output import WorkerOutput
+from slurm.agent.workers.rank_times import RankTimes, Totals, read_totals
 from slurm.process_tree import catches, read_process
 
 _PATIENCE_S = 30.0  # for a program that is starting and will catch SIGUSR1 soon
 _TRACED_S = 10.0  # longer than a stack dump pauses a process
-_SPENT_S = 60.0  # the mean time of a phase is told over so many seconds
-_SPENT_EVERY_S = 5.0
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Mark:
-    """What the page said when a step had just been counted, on our clock."""
-
-    at: float
-    step: int
-    spent: Mapping[str, float]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +77,9 @@ class Watched:
     usual: dict[str, float] = field(default_factory=dict)  # phase → longest wait in it that ended well
     was_stopped: bool = False  # for more than a moment during the current wait, which is then not learned
     effort: Effort = field(default_factory=Effort)
-    marks: deque[_Mark] = field(default_factory=deque)
+    times: RankTimes = field(default_factory=RankTimes)
+    reported: Totals = field(default_factory=dict)  # from its own reports, for lack of a stopwatch
+    first_reported: Totals = field(default_factory=dict)
     pid: int = 0
     exit: WorkerExit | None = None
     ended_at: float = 0.0
@@ -122,7 +113,6 @@ class Watched:
     def blink(self, now: float) -> None:
         """We have not looked for a while: what stood still in that time may have moved just as well."""
         self.effort = Effort()
-        self.marks.clear()
         self.moved_at = now
         if self.alive and self.pid and not ((found := read_process(self.process)) and found.alive):
             self.unnoticed_s += max(0.0, now - max(self.read_at, self.page.read().marked_at))
@@ -140,25 +130,22 @@ class Watched:
                 self.usual[word] = round(max(self.usual.get(word, 0.0), now - self.moved_at), 3)
             self.stepped = self.stepped or (before.phase.in_step and self.reading.step > before.step)
             self.moved_at, self.was_stopped = now, False
-            if self.stepped and self.reading.step > before.step:
-                self._keep_mark(now)
+            if self.stepped and self.reading.step > before.step and self.source is Source.PROGRAM:
+                self._note_reported(now)
         changed = self.reading.save_error != before.save_error or self.stepped != stepped
         return changed or _kind(self.reading.phase) is not _kind(before.phase)
 
-    def _keep_mark(self, now: float) -> None:
-        marks = self.marks
-        if not marks or now - marks[-1].at >= _SPENT_EVERY_S:
-            marks.append(_Mark(at=now, step=self.reading.step, spent=self.reading.spent))
-        while len(marks) > 2 and now - marks[1].at >= _SPENT_S:
-            marks.popleft()
+    def _note_reported(self, now: float) -> None:
+        step = self.reading.step
+        totals = {**self.reading.spent, "steps": step, "timed": step, "elapsed": now}
+        self.first_reported = self.first_reported or totals
+        self.reported = {name: value - self.first_reported[name] for name, value in totals.items()}
 
-    def spent(self) -> dict[str, float]:
-        """Mean seconds a step in each phase, over about the last minute; {} before there are two marks."""
-        if len(self.marks) < 2:
-            return {}
-        first, last = self.marks[0], self.marks[-1]
-        steps = last.step - first.step
-        return {word: round((last.spent[word] - first.spent[word]) / steps, 5) for word in last.spent}
+    def spent(self, *, whole: bool = False) -> tuple[dict[str, float], str]:
+        """`spent` and `details` of the heartbeat."""
+        if not self.stand_in and (totals := read_totals(self.page_path) or self.reported):
+            self.times.add(totals)
+        return self.times.means(whole=whole)
 
     def ended(self, *, code: int, ordered: bool, node: str, now: float, oom: int = 0) -> WorkerExit:
         """Note the end, with everything that the worker left to say. `oom`: the kernel's kills of a moment ago."""
@@ -193,11 +180,11 @@ class Watched:
         position = self.position
         moved_at = self.moved_at if self.logged is None else max(self.moved_at, self.logged.at)
         counter = self.reading.counter + (self.logged.step if self.logged else 0)
-        doing, spent = Doing(), {}
+        doing, spent, details = Doing(), dict[str, float](), ""
         with contained("activity"):
             doing = self.effort.look(self.process, counter, now) if runs else doing
         with contained("phase times"):
-            spent = self.spent()
+            spent, details = self.spent(whole=not runs)
         self.was_stopped |= doing.os_state == "T" or (doing.stopped_s or 0.0) > _TRACED_S
         return WorkerBeat(
             rank=self.rank,
@@ -212,6 +199,7 @@ class Watched:
             exit_code=None if self.exit is None else self.exit.code,
             exit_age_s=0.0 if self.exit is None else round(now - self.ended_at, 3),
             spent=spent,
+            details=details,
             save_error=self.reading.save_error,
             source=position.source,
             stand_in=self.stand_in,

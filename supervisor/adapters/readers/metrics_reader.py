@@ -1,9 +1,14 @@
 """Reads a run's metrics incrementally, starting near the end of a long history."""
 
+from collections.abc import Iterable
+
 from contract.config import RunConfig
 from contract.layout import RunDir
+from contract.protocol.heartbeat import WorkerBeat
 from contract.protocol.metrics import RowReader, Writer, metrics_files
-from supervisor.core.model.metrics_window import Curve, CurveLook, row_from
+from contract.protocol.speed import Details
+from contract.states import Source
+from supervisor.core.model.metrics_window import Curve, CurveLook, Row, row_from
 
 _TAIL = 256 << 10  # bytes of one file, some 1,000 steps; what lies before them is not usual any more
 _FILES = 8
@@ -19,8 +24,11 @@ class CurveReader:
         self._reader: RowReader | None = None
         self._seen: CurveLook | None = None
         self._first = True
+        self._timed = Details()
 
-    def look(self, at: tuple[int, int], config: RunConfig) -> CurveLook | None:
+    def look(
+        self, at: tuple[int, int], config: RunConfig, workers: Iterable[WorkerBeat] = ()
+    ) -> CurveLook | None:
         """What the metrics say when (attempt, generation) is the newest. Generations before it write no more.
 
         The first call also reads the newest files that earlier generations left.
@@ -31,13 +39,25 @@ class CurveReader:
             writers.append(at)
         grown = sum(self._read(writer) for writer in writers if writer != (0, 0))
         self._first = False
-        if grown:
+        if grown or self._add_timed(at, workers):
             self._seen = self._curve.look(
                 slow_s=config.monitor.slow_s,
                 sigma=config.monitor.spike_sigma,
                 least_scale=least_scale(config),
             )
         return self._seen
+
+    def _add_timed(self, at: tuple[int, int], workers: Iterable[WorkerBeat]) -> bool:
+        """A loop that shows no step has no metrics. Its pace comes from its first rank's heartbeat."""
+        first = next(iter(workers), None)
+        if first is None or first.source is not Source.ACTIVITY or first.step:
+            return False
+        before, self._timed = self._timed, Details.of(first.details)
+        if not before.steps or (steps := int(self._timed.steps - before.steps)) <= 0:
+            return False
+        seconds = (self._timed.total_s - before.total_s) / steps
+        self._curve.add(Row(attempt=at[0], generation=at[1], step=-1, seconds=seconds, steps=steps))
+        return True
 
     def _read(self, writer: Writer) -> int:
         """Add this generation's new rows, and count them."""

@@ -148,6 +148,8 @@ class Observer:
             resume_step, recorded = None, True
         job_lines, job_output = self._job_lines(place) if queue.state.ended else ((), ())
         tier, fallback = self._resumes.source(at)
+        beats = (seen.beat for seen in nodes if seen.beat and seen.beat.generation == generation)
+        workers = (worker for beat in beats for worker in beat.workers if worker.details)
         fetched = "" if tier in {"memory", "peer"} else self._saves._restored_from(at)  # noqa: SLF001
         return Observation(
             attempt=attempt,
@@ -175,7 +177,7 @@ class Observer:
             requests=tuple(self._try(lambda: read_requests(self._run), [])),
             used=self._try(lambda: highest_used(self._run), 0),
             usual=dict(self._learned()),
-            curve=self._try(lambda: self._curves.look((attempt, generation), config), None),
+            curve=self._try(lambda: self._curves.look(at, config, workers), None),
             model=self._model.look(config),
             lag_s=self._lag_s,
             since_outage_s=None if self._outage_ended_at is None else now - self._outage_ended_at,

@@ -1,39 +1,19 @@
 """Detects slow steps and the rank that the others wait for."""
 
-import statistics
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 
 from contract.journaling.history import Notice
 from contract.messages import Message, join
-from contract.protocol.heartbeat import WorkerBeat
-from contract.shapes.split import shares
-from contract.states import Cause, Source, VerdictKind
-from supervisor.core.messages._labels import label
-from supervisor.core.model._capabilities import Capability, can
-from supervisor.core.model._context import Look, some
+from contract.states import Cause, VerdictKind
+from supervisor.core.messages.speed import advice, evidence
+from supervisor.core.model._context import Look
 from supervisor.core.model.metrics_window import Pace
-from supervisor.core.model.observation import NodeSeen
+from supervisor.core.model.speed import Limit, Speed, speed_of
 from supervisor.core.model.verdict import Verdict
 
 _SPREADS = 6.0  # robust standard deviations by which slow steps stand out of the usual scatter
-_EXPLAINS = 0.15  # a rank to blame loses at least this share of what a step lost,
-_BEHIND = 1.1  # and works this much longer than the others' median
-# Where a rank's time is its own. The optimizer holds collectives, and from ZeRO 2 on the backward pass too: there the
-# others wait for the slow one. With ZeRO 3 ranks wait for each other in every layer, and hardly one stands out.
-_OWN = ("data", "forward", "backward")
-_COLLECTIVES_FROM = 2
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Straggler:
-    """A rank that works longer than the others, and in which phase it loses most."""
-
-    seen: NodeSeen
-    rank: int
-    work_s: float
-    others_s: float
-    phase: str
+_EXPLAINS = 0.15  # a rank to blame loses at least this share of what a step lost
+_NODE_CAUSES = ("compute", "data", "other")
 
 
 def judge_slow(look: Look) -> Verdict | None:
@@ -53,8 +33,7 @@ def judge_slow(look: Look) -> Verdict | None:
         limit_s = fast_again(notice, pace, monitor.slow_factor)
     if pace.recent_s <= limit_s:
         return None
-    stragglers = _stragglers(look, pace.recent_s - usual_s, _relative_shares(look, pace))
-    return _slow(look, pace, usual_s, limit_s, stragglers, notice)
+    return _slow(look, pace, usual_s, limit_s, notice)
 
 
 def slow_limit(pace: Pace, factor: float) -> float:
@@ -86,92 +65,42 @@ def _figure(limits: Mapping[str, object], key: str, otherwise: float) -> float:
     return float(value) if isinstance(value, int | float) else otherwise
 
 
-def _relative_shares(look: Look, pace: Pace) -> Mapping[int, float]:
-    """On fewer nodes some ranks have one more sample. For each rank, its samples over the smallest share."""
-    batch = look.config.batch
-    if look.generation is None or not look.generation.reduced or batch.adaptive == "balance":
-        return {}
-    grown = batch.adaptive == "grow" and pace.tokens > batch.tokens_per_step
-    samples = round(pace.tokens / batch.sequence_length) if grown else batch.global_batch_size
-    counts = shares(samples, look.expected)
-    return {rank: count / counts[-1] for rank, count in enumerate(counts)}
+def _blame(speed: Speed | None, lost_s: float) -> tuple[str, Limit | None]:
+    """Who and what is slow, in words, and the ranks if they explain it."""
+    if speed is None:
+        return Message("speed.not_compared"), None
+    if (found := speed.straggler) is not None and found.cost_s >= _EXPLAINS * lost_s:
+        return join([evidence(speed, found), advice(speed, found)], "space"), found
+    return Message(f"speed.grown_{speed.grown}") if speed.grown else evidence(speed, speed.limit), None
 
 
-def _at_equal_share(worker: WorkerBeat, share: float) -> WorkerBeat:
-    return replace(worker, spent={phase: seconds / share for phase, seconds in worker.spent.items()})
-
-
-def _stragglers(look: Look, lost_s: float, relative: Mapping[int, float]) -> list[_Straggler]:
-    """Ranks whose own work takes longer than that of the others, the slowest first."""
-    every_phase = can(look.observation, look.config, Capability.FULL_PROGRESS)
-    divided = not every_phase or look.config.deepspeed.zero_stage >= _COLLECTIVES_FROM
-    own = _OWN[:-1] if divided else _OWN
-    told = [
-        (seen, _at_equal_share(worker, relative[worker.rank]) if worker.rank in relative else worker)
-        for seen, worker in look.live_workers
-        if worker.spent and worker.source is Source.PROGRAM
-    ]
-    if len(told) < 2:
-        return []
-    usual = {phase: statistics.median(worker.spent.get(phase, 0.0) for _, worker in told) for phase in own}
-    middle = statistics.median(_work(worker, own) for _, worker in told)
-    found = []
-    for seen, worker in told:
-        work = _work(worker, own)
-        others = middle
-        if len(told) == 2:
-            other = next(item for _, item in told if item is not worker)
-            others = _work(other, own)
-            usual = {phase: other.spent.get(phase, 0.0) for phase in own}
-        if work - others >= _EXPLAINS * lost_s and work >= _BEHIND * others:
-            phase = max(own, key=lambda name: worker.spent.get(name, 0.0) - usual[name])
-            found.append(_Straggler(seen=seen, rank=worker.rank, work_s=work, others_s=others, phase=phase))
-    return sorted(found, key=lambda item: (-item.work_s, item.rank))
-
-
-def _work(worker: WorkerBeat, own: tuple[str, ...]) -> float:
-    return sum(worker.spent.get(phase, 0.0) for phase in own)
-
-
-def _slow(
-    look: Look,
-    pace: Pace,
-    usual_s: float,
-    limit_s: float,
-    stragglers: list[_Straggler],
-    notice: Notice | None,
-) -> Verdict:
-    ranks = tuple(item.rank for item in stragglers)
-    nodes = tuple(dict.fromkeys(item.seen.node for item in stragglers))
-    facts = Message("detect.slow", recent_s=pace.recent_s, since=pace.since, usual_s=usual_s, limit_s=limit_s)
-    who = Message("detect.no_straggler")
-    if stragglers:
-        first = stragglers[0]
-        who = Message(
-            "detect.straggler",
-            ranks=some(tuple(str(rank) for rank in ranks)),
-            nodes=some(nodes),
-            work_s=first.work_s,
-            others_s=first.others_s,
-            phase=label("phase", first.phase),
-        )
+def _slow(look: Look, pace: Pace, usual_s: float, limit_s: float, notice: Notice | None) -> Verdict:
+    who, found = _blame(speed_of(look.observation), pace.recent_s - usual_s)
+    ranks = tuple(item.rank for item in found.slow) if found else ()
+    nodes = (
+        tuple(dict.fromkeys(it.node for it in found.slow)) if found and found.cause in _NODE_CAUSES else ()
+    )
+    figures = {"recent_s": pace.recent_s, "usual_s": usual_s, "limit_s": limit_s}
+    facts = (
+        Message("detect.slow", since=pace.since, **figures)
+        if pace.since >= 0
+        else Message("detect.slower", **figures)
+    )
     give_up = _gives_way(look, nodes, notice)
     return Verdict(
         kind=VerdictKind.TOO_SLOW if give_up else VerdictKind.SLOW,
-        reason=join([facts, who, Message("detect.replaced") if give_up else ""]),
+        reason=join([facts, Message("detect.replaced") if give_up else "", who]),
         cause=Cause.SLOW,
         suspects=ranks,
         nodes=nodes,
         step=look.observation.step,
         limits={
-            "recent_s": pace.recent_s,
-            "usual_s": usual_s,
-            "limit_s": limit_s,
+            **figures,
             "tokens": pace.tokens,
             "since": pace.since,
-            "phase": stragglers[0].phase if stragglers else "",
-            "work_s": stragglers[0].work_s if stragglers else None,
-            "others_s": stragglers[0].others_s if stragglers else None,
+            "phase": found.phase if found else "",
+            "work_s": found.own_s if found else None,
+            "others_s": found.usual_s if found else None,
         },
     )
 

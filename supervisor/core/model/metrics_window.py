@@ -8,6 +8,7 @@ import statistics
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 from contract.decoding import Real
@@ -18,7 +19,7 @@ _ROWS = 160  # steps whose numbers are kept
 _LEAST_ROWS = 48  # before them there is no curve to leave
 _NEWEST = 8  # steps that may be a spike and do not count as usual
 _BLOCKS = 512
-_LEAST_BLOCKS = 8
+_LEAST_BLOCKS = 4
 _BLOCK_ROWS, _BLOCK_S = 8, 10.0
 _WARM_ROWS = 5  # the first steps of a generation are slower: caches, compilation
 _SAME_PLAN = 0.2  # a step with this much more or fewer tokens is another kind of step
@@ -64,7 +65,7 @@ class Change:
 
 @dataclass(frozen=True, kw_only=True)
 class Pace:
-    """Seconds a step: the run's usual, its robust standard deviation, and lately (since step `since`)."""
+    """Seconds a step: the run's usual, its scatter from block to block, and lately (since step `since`; -1: unknown)."""
 
     usual_s: float
     spread_s: float
@@ -163,6 +164,7 @@ class Curve:
         self._rows: deque[Row] = deque(maxlen=_ROWS)
         self._newest: deque[Row] = deque(maxlen=_NEWEST)  # with the samples that have no loss
         self._blocks: deque[_Block] = deque(maxlen=_BLOCKS)
+        self._fastest = math.inf  # the lowest median that the blocks have had, which a drift does not raise
         self._open: list[Row] = []
         self._plan: tuple[Any, ...] = ()
         self._tokens = math.nan
@@ -201,7 +203,7 @@ class Curve:
             self._blocks.clear()
             self._open, self._plan = [], row.plan
         if not self._open and not self._blocks:
-            self._tokens = row.tokens
+            self._tokens, self._fastest = row.tokens, math.inf
         self._open.append(row)
         length = sum(item.seconds * (item.steps or 1) for item in self._open)
         if len(self._open) >= _BLOCK_ROWS and length >= _BLOCK_S:
@@ -217,6 +219,8 @@ class Curve:
                 )
             )
             self._open = []
+            if len(self._blocks) >= _LEAST_BLOCKS:
+                self._fastest = min(self._fastest, statistics.median(it.seconds for it in self._blocks))
 
     def look(self, *, slow_s: float, sigma: float, least_scale: float) -> CurveLook | None:
         """What the rows so far say; None before the first.
@@ -250,10 +254,10 @@ class Curve:
         before = [block.seconds for block in self._blocks][: len(self._blocks) - len(lately)]
         if length < slow_s or len(before) < _LEAST_BLOCKS:
             return None
-        usual, spread = _robust(before)
+        changes = [abs(first.seconds - second.seconds) for first, second in pairwise(self._blocks)]
         return Pace(
-            usual_s=usual,
-            spread_s=spread,
+            usual_s=min(self._fastest, statistics.median(before)),
+            spread_s=_SIGMA * statistics.median(changes) / math.sqrt(2),
             recent_s=statistics.median(block.seconds for block in lately),
             recent_for_s=length,
             since=lately[-1].first_step,

@@ -6,6 +6,7 @@ from contract.states import RunState
 from supervisor.core.model._context import runs_mute
 from supervisor.core.model._goodput import failed_starts, reached_step, seconds_per_step
 from supervisor.core.model._snapshots import newest_first, restart_step
+from supervisor.core.model._training import training_of
 from supervisor.core.model.observation import Observation
 from supervisor.core.model.signals import has_signal
 from supervisor.core.model.verdict import Verdict
@@ -47,13 +48,20 @@ def since_of(history: History, observation: Observation, verdict: Verdict, now: 
     return history.state_at or None
 
 
+def target_of(history: History, observation: Observation) -> int | None:
+    """The step at which the recipe, or else the program's present training, is to end."""
+    training = None if history.target_steps else training_of(observation)
+    return (training.total if training else history.target_steps) or None
+
+
 def left_s(history: History, observation: Observation, verdict: Verdict, now: float) -> float | None:
     """Seconds to the last step at the pace of the newest ones, else at that of the whole run. The same for all who show it."""
     step, curve = step_of(history, observation), observation.curve
-    if step is None or not history.target_steps or history.state is not RunState.RUNNING or verdict.failed:
+    target = target_of(history, observation)
+    if step is None or not target or history.state is not RunState.RUNNING or verdict.failed:
         return None
     pace = curve.pace.recent_s if curve and curve.pace else seconds_per_step(history, observation, now)
-    return None if pace is None else round(max(0, history.target_steps - step) * pace, 1)
+    return None if pace is None else round(max(0, target - step) * pace, 1)
 
 
 def step_of(history: History, observation: Observation) -> int | None:

@@ -1,0 +1,216 @@
+"""Tells the phases of any program's step from its calls of torch, and passes them to the stopwatch.
+
+Data is the time in a DataLoader; without one, the time between a backward pass and the next call of a model.
+An evaluation begins with `eval()` or with a batch that is read without gradients. If it leads to a backward pass
+with the model still in that mode, it was a teacher's or a reference model's forward pass.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from ciuic_hook import _point_to_point, startup
+from ciuic_hook._log import attempt
+from ciuic_hook._runtime import activity
+from ciuic_hook._runtime.collectives import waiting
+from ciuic_hook._runtime.flops import flop_facts
+from ciuic_hook._runtime.stopwatch import (
+    APART,
+    BACKWARD,
+    DATA,
+    EVALUATE,
+    FEATURE,
+    FORWARD,
+    OPTIMIZER,
+    OTHER,
+    SAVE,
+    WAIT,
+    Span,
+    stopwatch,
+)
+
+_TAKEOVER = 64  # updates by other optimizers, after which the first one's training is over
+_MOST_DATASETS = 64
+
+
+class Phases:
+    """A step ends with an update by the first optimizer that has followed a backward pass."""
+
+    def __init__(self) -> None:
+        self._leader: Callable[[], Any] = type(None)
+        self._evaluated: Callable[[], Any] = type(None)
+        self._model: Callable[[], Any] = type(None)
+        self._passed_over = 0
+        self._pending = self._distributed = False
+        self._datasets: set[int] = set()  # the ids of those that it trains on
+        self._inputs: Any = None
+
+    def fetching(self, iterator: Any, dataset: int) -> Span | None:
+        """Returns the span to go on with, if it reads for the training."""
+        phase = stopwatch.span.phase
+        if not _trains_here() or phase in (DATA, SAVE, BACKWARD):
+            return None
+        gradients = sys.modules["torch"].is_grad_enabled()
+        if phase == EVALUATE and not (self._trains_again() or (gradients and dataset in self._datasets)):
+            return None
+        if not gradients:
+            self.evaluates(None)
+            return None
+        if len(self._datasets) > _MOST_DATASETS:
+            self._datasets.clear()
+        self._datasets.add(dataset)
+        stopwatch.facts["workers"] = getattr(iterator, "_num_workers", 0)
+        before = stopwatch.enter(DATA)
+        return before if phase == FORWARD else Span(OTHER)
+
+    def fetched(self, following: Span, batch: Any) -> None:
+        stopwatch.count(batch)
+        self._await_forward(following)
+
+    def forward(self, model: Any, inputs: Any) -> None:
+        if stopwatch.span.phase != OTHER or not _trains_here():
+            return
+        stopwatch.facts["calls"] = 1
+        if not self._datasets:
+            stopwatch.span.phase, self._inputs = DATA, inputs
+        if stopwatch.steps == 2:
+            self._model = weakref.ref(model)
+        stopwatch.enter(FORWARD)
+
+    def evaluates(self, model: Any) -> None:
+        if _trains_here() and stopwatch.span.phase in (OTHER, FORWARD):
+            self._evaluated = type(None)
+            stopwatch.enter(EVALUATE)
+        if model is not None and self._evaluated() is None:
+            self._evaluated = weakref.ref(model)
+
+    def marked(self, phase: str) -> None:
+        """A framework's adapter, or the program itself, has reported this phase."""
+        if _trains_here() and (phase == SAVE) != (stopwatch.span.phase == SAVE):
+            self._await_forward(Span(SAVE if phase == SAVE else OTHER))
+        if phase == EVALUATE:
+            self.evaluates(None)
+
+    def backward(self, loss: Any) -> Any:
+        """Before the pass. Returns the handle of a hook, or None."""
+        self._pending = True
+        if not _trains_here():
+            return None
+        if stopwatch.span.phase == OTHER or (stopwatch.span.phase == EVALUATE and not self._trains_again()):
+            stopwatch.span.phase = FORWARD
+        stopwatch.count(self._inputs)
+        self._inputs = None
+        if stopwatch.steps < 2 and getattr(loss, "is_cuda", False):
+            stopwatch.device = loss.device
+        elif stopwatch.steps < 2 and not getattr(loss, "is_cpu", True):
+            stopwatch.facts["host_clock"] = 1
+        stopwatch.enter(BACKWARD)
+        compiler = sys.modules.get("torch._dynamo.compiled_autograd")
+        if (
+            stopwatch.marks is None
+            or not self._distributed
+            or getattr(compiler, "compiled_autograd_enabled", False)
+        ):
+            return None
+        node = getattr(loss, "grad_fn", None)
+        return None if node is None else node.register_prehook(_mark_end_of_graph)
+
+    def backward_done(self, hook: Any) -> None:
+        if hook is not None:
+            hook.remove()
+        if _trains_here():
+            self._await_forward(Span(OTHER))
+
+    def updated(self, optimizer: Any) -> None:
+        pending, self._pending, leader = self._pending, False, self._leader()
+        if stopwatch.span.phase in (OTHER, FORWARD) and _trains_here():
+            stopwatch.span.phase = OPTIMIZER
+        if pending and leader is not optimizer:
+            self._passed_over += 1
+            if (leader is None or self._passed_over > _TAKEOVER) and (rank := startup.current()) is not None:
+                self._leader, leader = weakref.ref(optimizer), optimizer
+                self._distributed, rank.page.listener = rank.record.world_size > 1, marked
+                stopwatch.start(rank.record.page)
+        if pending and leader is optimizer and _trains_here():
+            self._passed_over = 0
+            stopwatch.stepped()
+            if stopwatch.steps == 3:
+                self._describe()
+            self._await_forward(None)
+        elif stopwatch.span.phase == OPTIMIZER:
+            self._await_forward(Span(OTHER))
+
+    def _describe(self) -> None:
+        stopwatch.facts["stage"] = _point_to_point.stage()
+        if stopwatch.device is not None and (model := self._model()) is not None:
+            stopwatch.facts.update(attempt("MFU", flop_facts, model, stopwatch.device) or {})
+
+    def _await_forward(self, span: Span | None) -> None:
+        if span is not None:
+            stopwatch.switch(span)
+        if stopwatch.marks is not None and stopwatch.span.phase == OTHER:
+            activity.await_forward()
+
+    def _trains_again(self) -> bool:
+        return bool(getattr(self._evaluated(), "training", False))
+
+
+def _trains_here() -> bool:
+    return threading.get_ident() == stopwatch.thread
+
+
+def _mark_end_of_graph(_gradients: Any) -> None:
+    """Autograd runs its final callbacks in order. Those of DDP and FSDP come later, and wait for the other ranks."""
+    engine = sys.modules["torch"].autograd.Variable._execution_engine  # noqa: SLF001
+    attempt(FEATURE, engine.queue_callback, lambda: attempt(FEATURE, stopwatch.enter, WAIT))
+
+
+tracker = Phases()
+os.register_at_fork(after_in_child=lambda: Phases.__init__(tracker))
+
+
+def instrument(torch: Any) -> None:
+    activity.on_forward = lambda model, inputs: attempt(FEATURE, tracker.forward, model, inputs)
+    if torch.__version__ >= "2.3":
+        parallel, name = torch.nn.parallel.DistributedDataParallel, "_distributed_broadcast_coalesced"
+        setattr(parallel, name, waiting(getattr(parallel, name)))
+        _point_to_point.timed = waiting
+
+
+def marked(phase: str) -> None:
+    if phase in APART or stopwatch.span.phase == SAVE:
+        attempt(FEATURE, tracker.marked, phase)
+
+
+def evaluate(original: Callable[..., Any], model: Any, /) -> Any:
+    attempt(FEATURE, tracker.evaluates, model)
+    return original(model)
+
+
+@contextlib.contextmanager
+def reading(iterator: Any, dataset: Any) -> Iterator[list[Any]]:
+    """Count the time in a DataLoader's iterator as data. The batch is to be appended to the list."""
+    following = attempt(FEATURE, tracker.fetching, iterator, id(dataset))
+    batch: list[Any] = []
+    try:
+        yield batch
+    finally:
+        if following is not None:
+            attempt(FEATURE, tracker.fetched, following, batch)
+
+
+@contextlib.contextmanager
+def saving() -> Iterator[None]:
+    counts = _trains_here() and stopwatch.span.phase != SAVE
+    before = attempt(FEATURE, stopwatch.enter, SAVE) if counts else None
+    try:
+        yield
+    finally:
+        if before is not None:
+            attempt(FEATURE, stopwatch.switch, before)
