@@ -10,14 +10,16 @@ costs nothing, and so does not count. The totals are in a file beside the progre
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from time import perf_counter
 from typing import Any
 
+from ciuic_hook._log import attempt
 from ciuic_hook._runtime.batches import Record, named_tensors
 from ciuic_hook._runtime.readback import capturing
 
@@ -168,3 +170,14 @@ class Stopwatch:
 
 stopwatch = Stopwatch()
 os.register_at_fork(after_in_child=lambda: Stopwatch.__init__(stopwatch))
+
+
+@contextlib.contextmanager
+def saving() -> Iterator[None]:
+    counts = threading.get_ident() == stopwatch.thread and stopwatch.span.phase != SAVE
+    before = attempt(FEATURE, stopwatch.enter, SAVE) if counts else None
+    try:
+        yield
+    finally:
+        if before is not None:
+            attempt(FEATURE, stopwatch.switch, before)

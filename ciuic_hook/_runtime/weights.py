@@ -10,6 +10,7 @@ from typing import Any
 from ciuic_hook._runtime.readback import readable
 
 _FINITE, _INFINITE, _NAN = range(3)
+_paddings: dict[int, int] = {}  # by the id of a parameter
 
 
 class Weights:
@@ -36,7 +37,9 @@ class Weights:
         for parameter in _parameters(owner):
             part = getattr(parameter, "ds_tensor", parameter)
             if part is not parameter and part.dim():  # ZeRO 3 leaves its padding uninitialized
-                part = part[: max(0, part.numel() - parameter.padding_size())]
+                if sys.modules["torch"].distributed.is_initialized():  # not at the exit
+                    _paddings[id(parameter)] = parameter.padding_size()
+                part = part[: max(0, part.numel() - _paddings.get(id(parameter), part.numel()))]
             if (frozen or parameter.requires_grad) and (tensor := readable(part)) is not None:
                 yield id(parameter), tensor
 

@@ -24,9 +24,9 @@ from ciuic_hook._programs import OBSERVED
 from ciuic_hook._progress import default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.capture import capturing
+from ciuic_hook._runtime.stopwatch import saving
 from ciuic_hook._runtime.weights import is_sharded
 from ciuic_hook.adapters._steps import steps
-from ciuic_hook.adapters.phases import saving
 from ciuic_hook.resume._entries import DCP, ENGINE, FABRIC, Entry, Kind, newest, of_kind
 from ciuic_hook.resume._job import Job, current_job, stop
 from ciuic_hook.resume._protection import SMALL, stamps

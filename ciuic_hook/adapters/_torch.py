@@ -15,7 +15,7 @@ from ciuic_hook._runtime import activity, batches, workers
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook._runtime.stopwatch import FEATURE as _TIMING
-from ciuic_hook._runtime.stopwatch import stopwatch
+from ciuic_hook._runtime.stopwatch import saving, stopwatch
 from ciuic_hook._runtime.trials import MAY_DIVERGE
 from ciuic_hook.adapters import _loss, _observed, phases
 from ciuic_hook.adapters import _steps as counting
@@ -185,7 +185,7 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
     watch.run(watch.saving)
     if guard is not None:
         attempt(_GUARDING, guard.saving, target)
-    with phases.saving():
+    with saving():
         result = original(*args, **kwargs)
     if guard is not None:
         attempt(_GUARDING, guard.saved, target, _observed.nested())

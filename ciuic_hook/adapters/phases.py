@@ -74,19 +74,22 @@ class Phases:
         self._await_forward(following)
 
     def forward(self, model: Any, inputs: Any) -> None:
-        if stopwatch.span.phase != OTHER or not _trains_here():
-            return
+        if stopwatch.span.phase == OTHER and _trains_here():
+            self._begin_pass(FORWARD)
+            self._inputs = None if self._datasets else inputs
+            if stopwatch.steps == 2:
+                self._model = weakref.ref(model)
+
+    def _begin_pass(self, phase: str) -> None:
         stopwatch.facts["calls"] = 1
-        if not self._datasets:
-            stopwatch.span.phase, self._inputs = DATA, inputs
-        if stopwatch.steps == 2:
-            self._model = weakref.ref(model)
-        stopwatch.enter(FORWARD)
+        if stopwatch.span.phase == OTHER and not self._datasets:
+            stopwatch.span.phase = DATA
+        stopwatch.enter(phase)
 
     def evaluates(self, model: Any) -> None:
         if _trains_here() and stopwatch.span.phase in (OTHER, FORWARD):
             self._evaluated = type(None)
-            stopwatch.enter(EVALUATE)
+            self._begin_pass(EVALUATE)
         if model is not None and self._evaluated() is None:
             self._evaluated = weakref.ref(model)
 
@@ -203,14 +206,3 @@ def reading(iterator: Any, dataset: Any) -> Iterator[list[Any]]:
     finally:
         if following is not None:
             attempt(FEATURE, tracker.fetched, following, batch)
-
-
-@contextlib.contextmanager
-def saving() -> Iterator[None]:
-    counts = _trains_here() and stopwatch.span.phase != SAVE
-    before = attempt(FEATURE, stopwatch.enter, SAVE) if counts else None
-    try:
-        yield
-    finally:
-        if before is not None:
-            attempt(FEATURE, stopwatch.switch, before)

@@ -28,6 +28,7 @@ from ciuic_hook._runtime.snapshots.names import AGAIN, stored_name, tag_of
 from ciuic_hook._runtime.snapshots.schedule import Boundary, Risks, Urgency, urgency
 from ciuic_hook._runtime.snapshots.wire import Fields
 from ciuic_hook._runtime.snapshots.writer import SnapshotWriter, State
+from ciuic_hook._runtime.stopwatch import saving
 from ciuic_hook._runtime.verification.tensors import addresses
 from ciuic_hook.patching import is_compiling
 from ciuic_hook.resume._checking import Checker
@@ -169,6 +170,7 @@ class SnapshotTaker:
             # A failure may follow, so the snapshot must be complete on all ranks before any goes on.
             self._ranks.highest([0], self._program.device)
 
+    @saving()
     def _collect(self, step: int, boundary: Boundary, *, takes: bool) -> None:
         """Without `takes`, only to try the program's save."""
         if not self._tried:  # as slow as a save, and its length has yet to be learned
