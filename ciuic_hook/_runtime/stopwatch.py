@@ -73,6 +73,7 @@ class Stopwatch:
         if self._record is not None:
             self._record.close()
         self._record, self.thread, self.steps = Record(page, SUFFIX), threading.get_ident(), 0
+        self.facts, self.device = {}, None
 
     def enter(self, phase: str) -> Span:
         """Returns the span that it interrupts. A name that is no phase counts as `OTHER`."""

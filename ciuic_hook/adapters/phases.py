@@ -139,6 +139,7 @@ class Phases:
             if (leader is None or self._passed_over > _TAKEOVER) and (rank := startup.current()) is not None:
                 self._leader, leader = weakref.ref(optimizer), optimizer
                 self._distributed, rank.page.listener = rank.record.world_size > 1, marked
+                self._datasets.clear()
                 stopwatch.start(rank.record.page)
         if pending and leader is optimizer and _trains_here():
             self._passed_over = 0

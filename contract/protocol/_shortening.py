@@ -31,6 +31,7 @@ _SHORTENED = "beat: shortened to fit"
 _TEXT_BYTES = 72  # more than any message code or address
 _QUOTED_LISTS = {"runaway_output": "files"}
 _QUOTED_ITEMS = 4
+_DEFAULTS = {"micro_step": 0, "tokens": 0, "exit_code": None, "exit_age_s": 0.0, "os_state": ""}
 
 
 def shortened(value: dict[str, Any], limit: int) -> bytes:
@@ -62,8 +63,12 @@ def _reductions(value: dict[str, Any], limit: int) -> Iterator[None]:
     for name, facts in entries.items():
         for key in NEEDED_HEALTH.get(name, ()):
             facts.pop(key, None)
-    yield
     workers = value["workers"]
+    for worker in workers:
+        for key, default in _DEFAULTS.items():
+            if worker[key] == default:
+                del worker[key]
+    yield
     for worker in workers:
         worker["spent"] = {}
         worker.pop("details", None)
@@ -84,7 +89,7 @@ def _fewer_details(workers: list[dict[str, Any]]) -> Iterator[None]:
         for key in ("spent", "busy", "quiet_s", "stopped_process"):  # every reader has defaults for these
             worker.pop(key, None)
         worker["loss"] = worker["loss"] and float(f"{worker['loss']:.5g}")
-        worker["idle_s"], worker["exit_age_s"] = round(worker["idle_s"], 1), round(worker["exit_age_s"], 1)
+        worker |= {key: round(worker[key], 1) for key in ("idle_s", "exit_age_s") if key in worker}
     yield
     for worker in [worker for worker in workers if "stopped_s" in worker][1:]:
         del worker["stopped_s"]

@@ -17,7 +17,7 @@ from contract.cuda_version import judge_cuda, measure_cuda
 from tests.gpu.device import ENVIRONMENT, REPOSITORY, VARIABLE, Device
 
 TESTS = (
-    *(f"tests/gpu/test_{name}.py" for name in ("recipes", "recovery", "scripts", "varlen")),
+    *(f"tests/gpu/test_{name}.py" for name in ("recipes", "recovery", "scripts", "speed", "varlen")),
     "tests/resume/test_own_failures.py::test_an_error_on_one_gpu",
     "tests/driver/test_native_queries.py",
 )

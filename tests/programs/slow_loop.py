@@ -144,9 +144,8 @@ def accelerate(model, optimizer):
 
 def deepspeed(model, optimizer):
     import deepspeed
-    import deepspeed.comm.torch
 
-    deepspeed.comm.torch.build_shm_op = lambda: None
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None
     stage = {
         "stage": int(OPTIONS.get("zero", 1)),
         "reduce_bucket_size": 10_000,

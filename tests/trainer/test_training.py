@@ -10,6 +10,9 @@ from pathlib import Path
 import pytest
 
 from contract.checkpoints import manifest
+from contract.protocol.speed import Details
+from slurm.agent.workers.rank_times import RankTimes, read_totals
+from supervisor.core.model.speed import RankSpeed, diagnose
 from tests.matrix import cases
 
 pytestmark = pytest.mark.train
@@ -175,38 +178,28 @@ def test_alone_from_a_recipe(bench, tmp_path, starts):
         assert record["step"] == (generation - 1) * 2
 
 
-# The clock of rank 1 jumps by a day in each forward pass, and that of rank 0 in each agreement, where it would wait.
 SLOW_RANK = """
-import os, time, types, ciuic_progress, trainer.preload, trainer.step as step
-days = 0
-def now():
-    return time.monotonic_ns() + days * 86_400 * 10**9
-def taking_a_day(function):
-    def call(*arguments):
-        global days
-        days += 1
-        return function(*arguments)
-    return call
-ciuic_progress.monotonic_ns = now
-step.time = types.SimpleNamespace(**vars(time) | {"monotonic_ns": now})
+import os, time, trainer.preload, trainer.step as step
 if os.environ["RANK"] == "1":
-    step.summed_loss = taking_a_day(step.summed_loss)
-else:
-    step._agreed = lambda ranks, *rest, agreed=step._agreed: agreed(
-        types.SimpleNamespace(sums=taking_a_day(ranks.sums)), *rest
-    )
+    step.summed_loss = lambda *given, loss=step.summed_loss: time.sleep(0.5) or loss(*given)
 """
 
 
-def test_progress_records_tell_a_slow_rank_from_one_that_waits_for_it(bench):
+@pytest.mark.parametrize("stage", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_the_ranks_times_tell_a_slow_rank_from_one_that_waits_for_it(bench, stage):
     run = bench(
-        run={"steps": 3},
+        run={"steps": 7},
         data={"evaluate_interval_steps": 0},
-        batch={"global_batch_size": 8, "micro_batch_size": 2},
+        batch={"global_batch_size": 4, "micro_batch_size": 2},
+        deepspeed={"zero_stage": stage},
     )
-    waiting, slow = (
-        {phase: days for phase, seconds in page.read().spent.items() if (days := round(seconds / 86_400))}
-        for page in run.train(CIUIC_TEST_BEFORE=SLOW_RANK).pages
-    )
-    assert slow == {"forward": 3 * 2}  # two micro-batches a step
-    assert waiting == {"wait": 3 * 2}  # two agreements a step
+    run.train(CIUIC_TEST_BEFORE=SLOW_RANK)
+    ranks = []
+    for rank, path in enumerate(sorted(run.run.path.glob("*.times"))):
+        (times := RankTimes()).add(read_totals(path.with_suffix("")))
+        spent, details = times.means()
+        ranks.append(RankSpeed(rank, "n", spent, Details.of(details)))
+    speed = diagnose(ranks)
+    assert (speed.limit.phase, [item.rank for item in speed.limit.slow]) == ("forward", [1])
+    assert ranks[0].spent["wait"] > 0.3
+    assert speed.per_second("samples") == pytest.approx(4 / speed.step_s)

@@ -13,6 +13,7 @@ Totals = Mapping[str, float]
 _WINDOW_S, _WINDOW_STEPS = 30.0, 16  # at least
 _MARK_S = 2.5
 _FEWEST = 3
+_GROWN = 0.1  # of the fastest steps' time
 
 
 def read_totals(page: Path) -> Totals | None:
@@ -81,6 +82,5 @@ class RankTimes:
         now = {name: total(spent, phases) for name, phases in GROUPS.items()}
         if not self._fastest or sum(now.values()) <= sum(self._fastest.values()):
             self._fastest = now
-            return 0
         growth = [now[name] - self._fastest[name] for name in GROUPS]
-        return 1 + growth.index(max(growth))
+        return 1 + growth.index(max(growth)) if sum(growth) > _GROWN * sum(self._fastest.values()) else 0

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from contract.journaling.history import Notice
 from contract.messages import Message, join
+from contract.protocol.speed import GROUPS
 from contract.states import Cause, VerdictKind
 from supervisor.core.messages.speed import advice, evidence
 from supervisor.core.model._context import Look
@@ -13,7 +14,6 @@ from supervisor.core.model.verdict import Verdict
 
 _SPREADS = 6.0  # robust standard deviations by which slow steps stand out of the usual scatter
 _EXPLAINS = 0.15  # a rank to blame loses at least this share of what a step lost
-_NODE_CAUSES = ("compute", "data", "other")
 
 
 def judge_slow(look: Look) -> Verdict | None:
@@ -66,20 +66,21 @@ def _figure(limits: Mapping[str, object], key: str, otherwise: float) -> float:
 
 
 def _blame(speed: Speed | None, lost_s: float) -> tuple[str, Limit | None]:
-    """Who and what is slow, in words, and the ranks if they explain it."""
+    """Who and what has become slow, in words; and the ranks, if their nodes may be at fault."""
     if speed is None:
         return Message("speed.not_compared"), None
-    if (found := speed.straggler) is not None and found.cost_s >= _EXPLAINS * lost_s:
-        return join([evidence(speed, found), advice(speed, found)], "space"), found
-    return Message(f"speed.grown_{speed.grown}") if speed.grown else evidence(speed, speed.limit), None
+    found = speed.straggler
+    if found is not None and found.cost_s >= _EXPLAINS * lost_s and found.slow[0].grown != "wait":
+        words = join([evidence(speed, found), advice(speed, found)], "space")
+        return words, found if found.cause in GROUPS else None
+    grown = max(speed.ranks, key=lambda item: item.work_s).grown  # on the rank that waits least
+    return Message(f"speed.grown_{grown}") if grown else evidence(speed, speed.limit), None
 
 
 def _slow(look: Look, pace: Pace, usual_s: float, limit_s: float, notice: Notice | None) -> Verdict:
     who, found = _blame(speed_of(look.observation), pace.recent_s - usual_s)
     ranks = tuple(item.rank for item in found.slow) if found else ()
-    nodes = (
-        tuple(dict.fromkeys(it.node for it in found.slow)) if found and found.cause in _NODE_CAUSES else ()
-    )
+    nodes = tuple(dict.fromkeys(item.node for item in found.slow)) if found else ()
     figures = {"recent_s": pace.recent_s, "usual_s": usual_s, "limit_s": limit_s}
     facts = (
         Message("detect.slow", since=pace.since, **figures)
@@ -89,7 +90,7 @@ def _slow(look: Look, pace: Pace, usual_s: float, limit_s: float, notice: Notice
     give_up = _gives_way(look, nodes, notice)
     return Verdict(
         kind=VerdictKind.TOO_SLOW if give_up else VerdictKind.SLOW,
-        reason=join([facts, Message("detect.replaced") if give_up else "", who]),
+        reason=join([join([facts, Message("detect.replaced") if give_up else ""]), who], "sentences"),
         cause=Cause.SLOW,
         suspects=ranks,
         nodes=nodes,

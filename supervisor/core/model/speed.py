@@ -46,6 +46,11 @@ class RankSpeed(NamedTuple):
     def work_s(self) -> float:
         return total(self.spent, _ORDER)
 
+    @property
+    def grown(self) -> str:
+        """The key of GROUPS that has grown most since its fastest steps; empty if they were hardly faster."""
+        return ("", *GROUPS)[int(self.details.grown)]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Limit:
@@ -94,12 +99,6 @@ class Speed:
         found = {phase: rank.spent.get(phase, 0.0) for phase in PHASES}
         rest = self.step_s - rank.work_s - total(rank.spent, APART)
         return found | ({"wait": round(max(0.0, rest), 5)} if len(self.ranks) > 1 else {})
-
-    @property
-    def grown(self) -> str:
-        """The key of GROUPS that has grown most on the rank that waits least; empty if that is unknown."""
-        busiest = max(self.ranks, key=lambda item: item.work_s)
-        return ("", *GROUPS)[int(busiest.details.grown)]
 
 
 def speed_of(observation: Observation) -> Speed | None:
@@ -201,8 +200,10 @@ def _explained(late_s: float, slow: tuple[RankSpeed, ...], ranks: Sequence[RankS
     usual = {phase: median_low(item.spent.get(phase, 0.0) for item in others) for phase in _ORDER}
     excess = {phase: max(0.0, first.spent.get(phase, 0.0) - usual[phase]) for phase in _ORDER}
     cause = max(("compute", "data", "other"), key=lambda name: total(excess, GROUPS[name]))
-    usual_s, size = total(usual, GROUPS[cause]), median_low(item.details.size for item in others)
-    own_s, ratio = usual_s + total(excess, GROUPS[cause]), first.details.size / size if size else 1.0
+    longer_in = tuple(phase for phase in GROUPS[cause] if excess[phase])  # the others may include unseen waits
+    own_s, usual_s = total(first.spent, longer_in), total(usual, longer_in)
+    size = median_low(item.details.size for item in others)
+    ratio = first.details.size / size if size else 1.0
     longer = cause == "compute" and (ratio - 1) * usual_s >= _SIZE_EXPLAINS * (own_s - usual_s)
     return Limit(
         cause="lengths" if longer else cause,

@@ -26,6 +26,10 @@ from tests.stored.releases import CHECKOUT
 
 ADDRESS = "fd00:1111:2222:3333:4444:5555:6666:7777"
 SPENT = {"data": 0.01234, "forward": 0.41234, "backward": 0.81234, "optimizer": 0.11234, "wait": 0.02345}
+SPENT |= {"other": 0.01234, "save": 0.01234, "evaluate": 0.01234}
+DETAILS = (
+    "1.234 0.01234 123 0.001234 0.01234 1234 1.234e+05 32 1.311e+05 5 1 1 0 0 4.123e-05 0 123456 152345.678"
+)
 
 
 def health_with(text):
@@ -59,6 +63,7 @@ def health_with(text):
         "save_due": {"signal": "USR1"},
         "snapshots": report.encode() | {"server": {"address": ADDRESS, "port": 65535}},
         "stage": {"shards": 1, "of": 2, "problem": text},
+        "timed": {"generation": 9, "ranks": [[100_000, SPENT, DETAILS]]},
         "times": {"at": 1798687442.779, "first_step": 10**9, "started": 1e6 / 3, "begun": 1e6 / 7},
         "unfit": {"why": text},
     }
@@ -72,7 +77,7 @@ def large_workers(count):
             rank=100_000 + index, local_rank=index, pid=draw(2**22), step=10**9 + draw(99), micro_step=draw(99),
             phase=Phase.OPTIMIZER, loss=draw(10**9) / 7, tokens=draw(10**15), idle_s=draw(10**8) / 1000,
             exit_code=-9 if index == 20 else None, exit_age_s=draw(10**6) / 1000, os_state="T", busy=0.99,
-            quiet_s=1234.567, spent=SPENT, save_error="" if index else "文" * 500, source=Source.FRAMEWORK,
+            quiet_s=1234.567, spent=SPENT, details=DETAILS, save_error="" if index else "文" * 500, source=Source.FRAMEWORK,
             stopped_s=1234.567, stopped_process="pt_data_worker (pid 4000001)", inactive_s=1234.567,
         )
         for index in range(count)
@@ -105,7 +110,7 @@ def ordinary(count):
     workers = tuple(
         WorkerBeat(
             rank=rank, local_rank=rank, pid=1234567, step=12001, phase=Phase.BACKWARD, loss=7 / 3, tokens=10**10,
-            idle_s=0.123, spent=SPENT,
+            idle_s=0.123, spent=SPENT, details=DETAILS,
         )
         for rank in range(count)
     )  # fmt: skip
@@ -145,6 +150,13 @@ def test_many_ranks_do_not_displace_the_snapshot_report(count):
     beat = ordinary(count)
     assert snapshot_report(decode(encode(beat))).step == 10**9
     assert PACKED.encode() not in encode(beat)
+
+
+@pytest.mark.parametrize("count", [8, 16])
+def test_the_ranks_times_fit_on_usual_nodes(count):
+    assert {(it.spent == SPENT, it.details) for it in decode(encode(ordinary(count))).workers} == {
+        (True, DETAILS)
+    }
 
 
 @given(st.integers(0, 32), st.text(min_size=1, max_size=4), st.integers(1, 500))

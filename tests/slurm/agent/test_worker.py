@@ -2,6 +2,7 @@
 
 import pytest
 
+from contract.protocol.speed import Details
 from contract.states import Phase
 from slurm.agent.workers import fork_server
 from slurm.agent.workers.worker import new_worker
@@ -22,7 +23,7 @@ def worker(tmp_path):
     made.close()
 
 
-def test_the_time_of_a_step_is_the_mean_of_the_last_minute(worker, monkeypatch) -> None:
+def test_the_time_of_a_step_is_the_mean_of_the_recent_ones(worker, monkeypatch) -> None:
     clock = [1_000_000_000]
     monkeypatch.setattr("ciuic_progress.monotonic_ns", lambda: clock[0])
 
@@ -33,15 +34,17 @@ def test_the_time_of_a_step_is_the_mean_of_the_last_minute(worker, monkeypatch) 
         worker.look(clock[0] / 1e9)
 
     step(1, 5.0)
-    assert worker.spent() == {}  # the first step of a generation is not usual
+    assert worker.spent() == ({}, "")  # the first step of a generation is not usual
     for number in range(2, 62):
         step(number, 1.0)
     assert worker.beat(99.0).spent["forward"] == pytest.approx(1.0, abs=0.001)
     for number in range(62, 132):
         step(number, 3.0)
-    assert worker.spent()["forward"] == pytest.approx(3.0, abs=0.001)
-    assert worker.spent()["backward"] == 0.0
-    assert len(worker.marks) < 16
+        worker.spent()
+    spent, details = worker.spent()
+    assert spent == {"forward": pytest.approx(3.0, abs=0.001)}
+    assert (Details.of(details).step_s, Details.of(details).timed) == (3.0, 16)
+    assert worker.spent(whole=True)[0]["forward"] == pytest.approx((59 + 3 * 70) / 129, abs=0.001)
 
 
 @pytest.mark.quick

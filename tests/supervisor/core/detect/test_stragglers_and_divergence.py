@@ -1,10 +1,14 @@
 """Slow and wrong, not only dead: told once, over once, answered as the policy says."""
 
+import itertools
+import random
+
 import pytest
 
 from contract.journaling import _events as ev
 from contract.journaling.history import History
 from contract.states import RunState, VerdictKind
+from supervisor.core.detect.straggler import slow_limit
 from supervisor.core.model import actions as do
 from supervisor.core.model.metrics_window import Curve, Row, row_from
 from tests.codes import has
@@ -54,7 +58,7 @@ def pass_time(world: World, seconds: int) -> None:
 
 def test_pace_needs_a_history_and_then_tells_slow_from_usual() -> None:
     curve = Curve()
-    at = rows(curve, 120)
+    at = rows(curve, 90)
     assert curve.look(**LOOK).pace is None  # 60 s of "lately" leave too little before them
     at = rows(curve, 100, start=at)
     assert curve.look(**LOOK).pace.recent_s == pytest.approx(curve.look(**LOOK).pace.usual_s, rel=0.05)
@@ -124,7 +128,7 @@ def test_slow_is_told_once_with_the_rank_and_its_end_too() -> None:
     pass_time(world, 60)
     told = alerts_of(world, "notice:slow")
     assert len(told) == 1
-    assert "rank 1" in told[0].text["en"]
+    assert "Rank 1 on node n1" in told[0].text["en"]
     assert "前向" in told[0].text["zh"]
     noticed = events_of(world, ev.Noticed)
     assert [(body.verdict, body.suspects, body.nodes) for body in noticed] == [("slow", (1,), ("n1",))]
@@ -155,7 +159,50 @@ def test_all_ranks_alike_blame_nobody() -> None:
     world.spent = {rank: {"data": 0.1, "forward": 0.9, "backward": 0.9, "wait": 0.1} for rank in (0, 1)}
     pass_time(world, 60)
     assert events_of(world, ev.Noticed)[0].suspects == ()
-    assert "no rank stands out" in alerts_of(world, "notice:slow")[0].text["en"]
+    assert "Computing takes 1.8 s" in alerts_of(world, "notice:slow")[0].text["en"]
+
+
+def test_ranks_without_times_are_said_not_to_be_compared() -> None:
+    world = running_world()
+    world.pace = 2.0
+    pass_time(world, 60)
+    assert "ranks were not compared" in alerts_of(world, "notice:slow")[0].text["en"]
+
+
+def slow_looks(seconds_at, hours):
+    """Whether the default limits call the run slow, once a minute."""
+    curve, now, step, found = Curve(), 0.0, 0, []
+    while now < hours * 3600:
+        step, seconds = step + 1, seconds_at(now / 3600)
+        curve.add(Row(attempt=1, generation=1, step=step, seconds=seconds))
+        if (now + seconds) // 60 > now // 60 and (pace := curve.look(**LOOK | {"slow_s": 180.0}).pace):
+            found.append(pace.recent_s > slow_limit(pace, 1.3))
+        now += seconds
+    return [slow for slow, _ in itertools.groupby(found)]
+
+
+@pytest.mark.parametrize(
+    ("seconds_at", "expected"),
+    [
+        (lambda hour: 1 + 0.9 * hour, [False, True]),
+        (lambda hour: 1 + 0.25 * max(0, hour - 2), [False, True]),
+        (lambda hour: 3.5 if 0.05 < hour < 1 or 1.1 < hour < 2 else 1, [False, True, False, True, False]),
+        (lambda hour: 2 if hour < 1 else 1, [False]),
+    ],
+    ids=["gradual", "gradual later", "twice", "faster"],
+)
+def test_a_slowdown_is_found_however_it_comes(seconds_at, expected) -> None:
+    noise = random.Random(1)
+    found = slow_looks(lambda hour: seconds_at(hour) * noise.uniform(0.99, 1.01), 5)
+    assert (found[:2], found[-1]) == (expected[:2], expected[-1])
+    assert len(expected) == 2 or found == expected
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("seconds", "sigma"), [(2.0, 0.1), (2.0, 0.5), (30.0, 0.2)])
+def test_a_steady_run_is_never_slow(seconds, sigma, seed) -> None:
+    noise = random.Random(seed)
+    assert slow_looks(lambda _: seconds * noise.lognormvariate(0, sigma), seconds) == [False]
 
 
 def test_a_slow_node_gives_way_to_a_spare_only_when_asked_to() -> None:

@@ -12,6 +12,7 @@ from contract.journaling.replay import fold
 from contract.memory.estimate import ModelFacts
 from contract.messages import localize
 from contract.protocol.gpu_health import FaultKind, GpuFault
+from contract.protocol.speed import Details
 from contract.snapshots.report import SNAPSHOTS, SnapshotReport
 from contract.states import JobState, Phase, VerdictKind
 from supervisor.core.detect.judge import judge
@@ -256,9 +257,10 @@ def test_the_step_time_of_fewer_nodes_is_a_new_baseline():
     assert over.cause == "slow"
 
 
-@pytest.mark.parametrize(("work", "suspects"), [((6.0, 5.0, 5.0), ()), ((6.0, 6.0, 5.0), (1,))])
+@pytest.mark.parametrize(("work", "suspects"), [((6.0, 5.0, 5.0), ()), ((6.0, 7.0, 5.0), (1,))])
 def test_a_rank_with_one_more_sample_is_no_straggler(work, suspects):
-    nodes = [node(n, worker(n, spent={"forward": seconds}), generation=2) for n, seconds in enumerate(work)]
+    sizes = [Details(size=size).packed() for size in (6, 5, 5)]
+    nodes = [node(n, worker(n, spent={"forward": work[n]}, details=sizes[n]), generation=2) for n in range(3)]
     observation = replace(after_loss(curve=curve(2, 5.0, 7.0)), nodes=tuple(nodes))
     verdict = judge(observation, fold(events(*FULL, *THREE)), config(), NOW)
     assert (verdict.kind, verdict.suspects) == (VerdictKind.SLOW, suspects)

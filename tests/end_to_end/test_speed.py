@@ -1,0 +1,70 @@
+"""Unchanged programs with a known cause of slowness get the right verdict, and train as they do without ciuic."""
+
+import sys
+
+import pytest
+
+from contract.journaling._events import Noticed, NoticeOver
+from contract.messages import code_of
+from contract.protocol.speed import Details
+from tests.harness.harness import TORCHRUN
+from tests.matrix import cases
+
+pytestmark = pytest.mark.train
+KINDS = ("plain", "bare", "keep", "accelerate", "deepspeed", "trainer", "lightning")
+# The faults are far larger than the delays of a busy machine.
+FAULTS = {
+    "device=6@1": ("compute", [1]),
+    "data=0.4@1": ("data", [1]),
+    "data=0.6": ("data", []),
+    "save=6": ("saves", []),
+    "evaluate=250": ("evaluation", []),
+}
+
+
+def command(*words):
+    return (sys.executable, *TORCHRUN, "train.py", *words)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fault"),
+    cases([(kind, fault) for kind in KINDS for fault in FAULTS], default=[("plain", "data=0.4@1")]),
+)
+def test_the_verdict_outlasts_the_run(harness, kind, fault):
+    harness.add("slow_loop.py")
+    run = harness.run(*command(kind, fault, "steps=24"))
+    harness.supervise()
+    run.wait_for_end()
+    status = run.status()
+    speed = status["speed"]
+    assert (speed["limited_by"], speed["slow_ranks"]) == FAULTS[fault], speed
+    assert speed["tokens_per_s"] == pytest.approx(2 * 4 * 32 / speed["step_s"], rel=0.1)
+    assert all(
+        it["phases"]["backward"] > 0.04 > it["phases"]["forward"] / 20 > 0.001 for it in speed["ranks"]
+    )
+    assert status["target_step"] == (24 if kind in {"keep", "trainer", "lightning"} else None)
+    assert speed["reason"] in harness.ciuic("status", run.id).stdout
+    control = harness.control(*command(kind, "steps=24"))
+    assert (harness.project / "weights.txt").read_text() == (control / "weights.txt").read_text()
+
+
+@pytest.mark.slow
+def test_a_plain_loop_that_slows_down_twice_alerts_twice_with_rank_and_phase(harness):
+    harness.add("slow_loop.py")
+    run = harness.run(
+        *command("plain", "later=1", "data=0.3@1", "steps=90000"), settings=["monitor.slow_s=10"]
+    )
+    harness.supervise()
+    run.wait(
+        lambda: any(Details.of(it.details).total_s > 65 for it in run.workers().values()), "a usual pace"
+    )
+    for count in (1, 2):
+        assert len(run.events(Noticed)) == count - 1
+        (harness.project / "slow").touch()
+        noticed = run.wait(lambda count=count: run.events(Noticed)[count - 1 :], "the alert")[0]
+        assert (noticed.suspects, noticed.limits["phase"]) == ((1,), "data")
+        (harness.project / "slow").unlink()
+        over = run.wait(lambda count=count: run.events(NoticeOver)[count - 1 :], "the all-clear")[0]
+        assert code_of(over.reason) == "policy.fast_again"
+    (harness.project / "stop").touch()
+    run.wait_for_end()
