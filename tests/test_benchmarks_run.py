@@ -1,6 +1,7 @@
 """Benchmarks that replace or call the product's internals run to their end, at the smallest size."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -30,6 +31,16 @@ ROOT = Path(__file__).resolve().parents[1]
             "| 2 min | ciuic | 1.0",
         ),
         ("measurement.py --tries 1 --no-write", "| profiled step / unprofiled step |"),
+        pytest.param(
+            "slow_runs.py --only ciuic --case 1 2 3 7 --slowdowns 50 --rounds 2 --steps 5",
+            "| 2 | ciuic |",
+            marks=[
+                pytest.mark.netns,
+                pytest.mark.skipif(
+                    os.geteuid() != 0 or not shutil.which("tc"), reason="needs root and iproute2"
+                ),
+            ],
+        ),
     ],
 )
 def test_a_benchmark_prints_its_table(command, row):
