@@ -123,7 +123,7 @@ def draw(seed: int, count: int) -> list[Case]:
 def ciuic_verdict(status: dict[str, Any]) -> Verdict:
     speed = status["speed"]
     raw = f"{speed['limited_by']} {speed['slow_ranks']}: {speed['reason']}"
-    return Verdict({speed["limited_by"]}, set(speed["slow_ranks"]), raw)
+    return Verdict({speed["limited_by"]} - {None}, set(speed["slow_ranks"]), raw)
 
 
 def traceml_verdict(summary: dict[str, Any], case: Case) -> Verdict:
@@ -283,6 +283,8 @@ def causes(bench: Bench, tools: Sequence[str], cases: dict[str, Case]) -> list[s
     healthy = groups["healthy"]
     blamed = [str(sum(bool(found[name][tool].ranks) for name in healthy)) for tool in tools]
     rows.append(["healthy, but a rank is blamed", str(len(healthy)), *blamed])
+    failed = [str(sum(not found[name][tool].causes for name in cases)) for tool in tools]
+    rows.append(["no verdict (counted as a miss)", str(len(cases)), *failed])
     head = ["right phase and rank", "cases", *(TOOLS[tool] for tool in tools)]
     return [*table(head, rows), "", *misses(cases, found, tools)]
 

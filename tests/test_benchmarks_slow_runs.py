@@ -1,5 +1,6 @@
 """The cases and the scoring of benchmarks/slow_runs.py."""
 
+import json
 from collections import Counter
 from itertools import product
 
@@ -63,3 +64,16 @@ def test_a_slowdown_counts_as_the_smallest_only_if_all_larger_ones_are_named():
 
 def test_the_interval_is_students():
     assert slow_runs.mean_with_interval([10, 20, 30], ".1f") == "20.0 ± 24.8"
+
+
+def test_the_overhead_leaves_out_the_first_steps(tmp_path):
+    class Bench:
+        def train(self, tool, case, step_s, steps):
+            step_s += 0.0002 * (tool == "ciuic")
+            clocks = [(step * step_s + min(step, slow_runs.WARM_UP), 0) for step in range(1, steps + 1)]
+            (tmp_path / "clocks-0.json").write_text(json.dumps(clocks))
+            return tmp_path
+
+    assert "| 2 | ciuic | 100.00 | 1.0020 ± 0.0000 | 200 ± 0 | 0 ± 0 |" in slow_runs.overhead(
+        Bench(), ["ciuic"], 2, 5
+    )
