@@ -15,7 +15,6 @@ from rich.text import Text
 
 from contract.messages import Message, join, localize, restore_codes, text
 from contract.messages.compose import aside, because, byte_count
-from contract.protocol.speed import PHASES
 from contract.states import Phase, Source
 from supervisor.adapters.leadership import Holder
 from supervisor.cli.sparkline import Trend, sparkline
@@ -33,7 +32,7 @@ from supervisor.view.labels import (
     number_ranges,
     signals_line,
 )
-from supervisor.view.speed import speed_lines
+from supervisor.view.speed import TITLES, shown_ranks, speed_lines
 
 Facts = Mapping[str, Any]
 _FEW_RANKS = 16
@@ -203,21 +202,15 @@ def _trend(trend: Trend | None, lang: str) -> list[Part]:
 
 
 def _speed(speed: Facts, lang: str) -> list[Part]:
-    """With a row for every rank while they are few; else for the first slow ones and the first others."""
     lines = [Text(localize(line, lang)) for line in speed_lines(speed)]
-    slow, ranks = set(speed["slow_ranks"]), speed.get("ranks", [])
-    if len(ranks) > _FEW_RANKS:
-        ranks = [it for it in ranks if it["rank"] in slow][:8] + [
-            it for it in ranks if it["rank"] not in slow
-        ][:4]
     rows = [
         [
-            Text(f"rank {item['rank']}", style="red" if item["rank"] in slow else ""),
-            *(_plain(f"{1000 * item['phases'][phase]:.1f}") for phase in PHASES),
+            Text(f"rank {item['rank']}", style="red" if item["slow"] else ""),
+            *(_plain(f"{1000 * spent_s:.1f}") for spent_s in item["phases"].values()),
         ]
-        for item in ranks
+        for item in shown_ranks(speed)
     ]
-    titles = [text("speed.table", lang), *(text(f"speed.phase_{phase}", lang) for phase in PHASES)]
+    titles = [text(code, lang) for code in TITLES]
     return [*lines[:1], *(Text("  ") + line for line in lines[1:]), Grid(titles=titles, rows=rows)]
 
 

@@ -30,7 +30,7 @@ from supervisor.report.outputs import (
 )
 from supervisor.view.incidents import incidents
 from supervisor.view.run_view import RunView
-from supervisor.view.status import alerts, summary
+from supervisor.view.status import alerts, speed_output, summary
 from supervisor.view.summary import recommendation
 
 VERSION: Final = 1
@@ -43,6 +43,7 @@ def report_output(view: RunView, events: Sequence[ev.Event], curves: Curves) -> 
     return {
         "version": VERSION,
         **summary(view),
+        "speed": speed_output(view, ranks=True),
         "advice": recommendation(view, "ciuic") or None,
         "name": config.run.name if config else view.run,
         "labels": dict(config.metadata.labels) if config else {},

@@ -20,6 +20,7 @@ from supervisor.report.charts import Line, Scale, line_chart, number
 from supervisor.report.html import Markup, el, join
 from supervisor.report.timeline import timeline
 from supervisor.view.labels import alert_summary, beside_reason, headline, needs_attention
+from supervisor.view.speed import shown_ranks, speed_lines
 
 Facts = Mapping[str, Any]
 _MOST_ROWS = 1000
@@ -46,6 +47,7 @@ def page(facts: Facts, language: str) -> str:
         el("h2", text("report.life", language)),
         timeline(facts, language),
         _faults(facts, language),
+        _speed(facts["speed"], language) if facts["speed"]["step_s"] else None,
         el("h2", text("dashboard.values", language)),
         _charts(facts, language),
         _lost(facts, language),
@@ -161,6 +163,26 @@ def _end(facts: Facts) -> float | None:
     """When the run was over, or when we looked."""
     at: float | None = facts["state_at"] if RunState(facts["state"]).final else facts["made_at"]
     return at
+
+
+def _speed(speed: Facts, language: str) -> Markup:
+    unit, node = text("speed.table", language), text("dashboard.node", language)
+    titles = {phase: text(f"speed.phase_{phase}", language) for phase in speed["ranks"][0]["phases"]}
+
+    def part(phase: str, spent_s: float) -> Markup:
+        figure, width = f"{1000 * spent_s:,.1f}", f"width:{spent_s / speed['step_s']:.2%}"
+        inside = el("span", el("i", titles[phase], " "), figure)
+        return el("div", inside, class_=f"in-{phase}", title=f"{titles[phase]} {figure} {unit}", style=width)
+
+    def row(item: Facts) -> Markup:
+        mark = el("b", text("report.slow-rank", language)) if item["slow"] else None
+        bar = el("div", [part(*spent) for spent in item["phases"].items()], class_="bar")
+        return el("li", el("div", f"rank {item['rank']} ", mark), el("small", node, " ", item["node"]), bar)
+
+    lines = [el("p", _prose(localize(line, language))) for line in speed_lines(speed)]
+    legend = [el("span", name, class_=f"key in-{phase}") for phase, name in titles.items()]
+    bars = el("figure", el("figcaption", unit, legend), el("ul", *map(row, shown_ranks(speed))))
+    return el("section", el("h2", text("report.speed", language)), lines, bars, id="speed")
 
 
 def _charts(facts: Facts, language: str) -> Markup:

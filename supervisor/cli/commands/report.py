@@ -22,7 +22,7 @@ def report(
 ) -> None:
     """Write a self-contained HTML report of a run.
 
-    It shows the timeline, faults, metrics and lost time.
+    It shows the timeline, faults, speed, metrics and lost time.
     """
     from contract.language import language
     from contract.privacy import mode_under

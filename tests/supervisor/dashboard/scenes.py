@@ -2,6 +2,7 @@
 
 import http.client
 import time
+from collections.abc import Mapping
 from contextlib import contextmanager
 
 from contract.config import RunConfig
@@ -11,6 +12,7 @@ from contract.journaling.replay import fold
 from contract.layout import Root
 from contract.protocol.control import Control
 from contract.protocol.heartbeat import Beat, WorkerBeat
+from contract.protocol.speed import Details
 from contract.states import AgentPhase, ControlPhase, JobState, Phase
 from supervisor.core.detect.judge import judge
 from supervisor.core.model.observation import JobLook, NodeSeen, Observation
@@ -23,6 +25,9 @@ from tests.supervisor.conftest import config_of
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 PATIENCE = 60_000  # ms; a condition is waited for, and the machine may be busy
+_BARS = """rows => rows.map(row => [row.firstChild.innerText.trim(), Object.fromEntries(
+  [...row.lastChild.children].filter(part => part.offsetWidth)
+    .map(part => [part.className.slice(3), part.offsetWidth / row.lastChild.offsetWidth]))])"""
 
 
 def history_of(run: str, nodes: int, *more: ev.Body, at: float) -> History:
@@ -63,6 +68,20 @@ def look_at(
     verdict = judge(observation, told, config, now)
     shown = Shown(at=now, observation=observation, verdict=verdict, actions=(), config=config)
     return RunSeen(run=run, history=told, shown=shown)
+
+
+def timed(count: int, slow: Mapping[int, float], *, noise: float = 0.0) -> dict[int, dict]:
+    """An `odd` for steps of 200 ms, with 10 ms for data. `slow`: rank → its seconds for data."""
+    details = Details(step_s=0.2 + noise, timed=30, samples=4, tokens=128, loader=1, calls=1).packed()
+    work = {"forward": 0.03 + noise, "backward": 0.06}
+    return {
+        rank: {"details": details, "spent": {"data": slow.get(rank, 0.01), **work}} for rank in range(count)
+    }
+
+
+def bars(view) -> dict[str, dict[str, float]]:
+    """The speed panel as it is drawn: a row's title → phase → its share of the bar's width."""
+    return dict(view.locator("#speed li").evaluate_all(_BARS))
 
 
 def _node(number: int, size: int, step: int, odd: dict[int, dict]) -> NodeSeen:

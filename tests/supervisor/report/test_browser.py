@@ -3,13 +3,19 @@
 import json
 import shutil
 import time
+from dataclasses import replace
 
 import pytest
 
 from contract.messages import text
 from supervisor.report.build import report_facts
+from supervisor.report.curves import Curves
+from supervisor.report.facts import report_output
 from supervisor.report.page import page
+from supervisor.view.outputs import rendered
+from supervisor.view.run_view import build_view
 from tests.matrix import cases
+from tests.supervisor.dashboard.scenes import bars, look_at, timed
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 
@@ -47,6 +53,7 @@ def test_it_opens_without_a_network_and_draws(root, tmp_path, browser, width) ->
     assert json.loads(view.locator("#facts").text_content()) == json.loads(json.dumps(facts))
     boxes = [box for svg in view.locator("svg").all() if (box := svg.bounding_box())]
     assert len(boxes) == 7
+    assert view.locator("#speed").count() == 0, "no step was timed"
     constant = text("report.micro", "zh") + text("view.colon", "zh") + "2"
     assert view.get_by_text(constant, exact=True).is_visible(), "a value that never changes has no chart"
     assert all(box["width"] > width * 0.6 and box["height"] > 80 for box in boxes)
@@ -64,4 +71,28 @@ def test_it_opens_without_a_network_and_draws(root, tmp_path, browser, width) ->
     sentences = [box for cell in view.locator("td.t").all() if (box := cell.bounding_box())]
     assert sentences
     assert all(box["x"] + box["width"] <= width for box in sentences), "a phone shows the reasons too"
+    context.close()
+
+
+def test_the_speed_is_drawn_without_javascript(browser) -> None:
+    seen = build_view(look_at("r", nodes=3, odd=timed(24, {20: 0.11})))
+    *others, last = seen.observation.nodes
+    seen = replace(seen, observation=replace(seen.observation, nodes=(*others, replace(last, node=HARMFUL))))
+    facts = rendered(report_output(seen, (), Curves(width=1)))
+    assert len(facts["speed"]["ranks"]) == 24
+    context = browser.new_context(viewport={"width": 390, "height": 900}, java_script_enabled=False)
+    view = context.new_page()
+    view.set_content(page(facts, "en"))
+    usual = pytest.approx({"data": 0.05, "forward": 0.15, "backward": 0.3, "wait": 0.5}, abs=0.005)
+    slow = pytest.approx({"data": 0.55, "forward": 0.15, "backward": 0.3}, abs=0.005)
+    assert [*bars(view).items()] == [("rank 20 ▲ slow", slow), *((f"rank {n}", usual) for n in range(4))]
+    assert view.locator("#speed p").all_inner_texts() == [
+        "speed: 0.2 s per step, 480.0 samples/s, 15,360 tokens/s",
+        facts["speed"]["reason"],
+        facts["speed"]["advice"],
+        "Showing 5 of 24 ranks, the slow ones first.",
+    ]
+    assert view.locator("#speed li small").first.inner_text() == f"node {HARMFUL}"
+    assert view.locator("#speed li .in-data").first.get_attribute("title") == "data 110.0 ms per step"
+    assert view.evaluate("document.documentElement.scrollWidth") <= 390
     context.close()
