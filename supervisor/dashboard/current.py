@@ -13,12 +13,13 @@ from supervisor.core.detect.causes import _telling
 from supervisor.core.detect.stall import stall_evidence
 from supervisor.core.messages.truncate import one_line
 from supervisor.core.model.actions import SetState, Tell, Wait
-from supervisor.core.model.metrics_window import CurveLook
 from supervisor.core.model.signals import has_signal
 from supervisor.dashboard.history import _verbatim, both, clean
 from supervisor.dashboard.labels import Pair, said
 from supervisor.view.labels import UNSAVED, beside_reason, signals_line
 from supervisor.view.run_view import RunView
+from supervisor.view.speed import shown_ranks, speed_lines
+from supervisor.view.status import speed_output
 from supervisor.view.summary import next_line, no_action, recommendation
 
 _LINES, _OUTPUT_LINES = 3, 8
@@ -47,7 +48,7 @@ def _group(view: RunView) -> str:
 
 def list_row(view: RunView) -> dict[str, Any]:
     """Times are rounded, so that a row does not change with every poll."""
-    curve, since, left, progress = view.observation.curve, view.since, view.left_s, view.progress_at
+    since, progress = view.since, view.progress_at
     unsaved = view.save_problem and not view.verdict.failed
     verdict = view.verdict.kind.value if view.config and not view.state.final else None
     return {
@@ -62,8 +63,8 @@ def list_row(view: RunView) -> dict[str, Any]:
         ],
         "step": view.step,
         "target": view.target_step,
-        "left_s": None if left is None else _number(float(f"{left:.3g}")),
-        "speed": _number(curve.tokens_per_s) if curve and not view.state.final else None,
+        "left_s": rounded(view.left_s, 3),
+        "speed": None if view.state.final else rounded(view.tokens_per_s, 3),
         "moved_at": float(round(progress[0])) if progress else None,
         "saved": view.checkpoint_step,
         "faults": view.failures,
@@ -76,6 +77,7 @@ def list_row(view: RunView) -> dict[str, Any]:
 def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]:
     """`digest` summarizes the debug dump of the latest failure, in English and Chinese."""
     history, curve = view.history, view.observation.curve
+    pace = curve.pace if curve else None
     wait = min((action.until for action in view.actions if isinstance(action, Wait)), default=math.inf)
     notes = zip(*(_notes(view, lang) for lang in LANGUAGES), strict=True)
     advice = recommendation(view, "ciuic")
@@ -89,8 +91,8 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
         "next_at": None if math.isinf(wait) or view.state.final else round(wait, 1),
         "notes": [[clean(note) for note in pair] for pair in notes],
         "effective": view.ettr,
-        "pace": _pace(curve),
-        "loss": _number(curve.numbers.loss) if curve and curve.numbers else None,
+        "pace": [rounded(pace.usual_s, 3), rounded(pace.recent_s, 3)] if pace else None,
+        "loss": rounded(curve.numbers.loss) if curve and curve.numbers else None,
         "loss_nan": bool(curve and curve.numbers and curve.numbers.not_finite),
         "job": [history.newest.number, history.newest.job_id] if history.newest else None,
         "start": history.at[1] or None,
@@ -99,6 +101,18 @@ def header(view: RunView, digest: Sequence[str] | None = None) -> dict[str, Any]
         "target_tokens": history.target_tokens or None,
         "node_names": list(view.observation.members[:8]),
     }
+
+
+def speed_panel(view: RunView) -> dict[str, Any] | None:
+    """Seconds are rounded to the third digit of the step. Rows are keyed by place, so a patch has only what changed."""
+    speed = speed_output(view, ranks=True)
+    if not (step_s := speed["step_s"]):
+        return None
+    digits, rows = 2 - math.floor(math.log10(step_s)), {}
+    for place, item in enumerate(shown_ranks(speed)):
+        rows[str(place)] = item | {"phases": {key: round(it, digits) for key, it in item["phases"].items()}}
+    lines = [both(view, line) for line in speed_lines(speed)]
+    return {"step_s": round(step_s, digits), "lines": lines, "rows": rows}
 
 
 def _latest_failure(view: RunView) -> Failure | None:
@@ -159,13 +173,5 @@ def _notes(view: RunView, lang: str) -> Iterator[str]:
         yield text("dashboard.page-acknowledged", lang, by=history.acknowledged.by)
 
 
-def _pace(curve: CurveLook | None) -> list[float] | None:
-    """[usual, lately], seconds a step."""
-    if curve is None or curve.pace is None:
-        return None
-    return [round(curve.pace.usual_s, 4), round(curve.pace.recent_s, 4)]
-
-
-def _number(value: float) -> float | None:
-    """Six digits are what a person reads."""
-    return float(f"{value:.6g}") if math.isfinite(value) else None
+def rounded(value: float | None, digits: int = 6) -> float | None:
+    return float(f"{value:.{digits}g}") if value is not None and math.isfinite(value) else None

@@ -7,6 +7,7 @@ from contract.language import LANGUAGES
 from contract.messages import catalog, localize, text
 from supervisor.core.messages._labels import labels
 from supervisor.view.labels import STYLES, UNSAVED
+from supervisor.view.speed import TITLES
 
 Pair = list[str]
 
@@ -18,9 +19,9 @@ def said(key: str, **values: object) -> Pair:
 
 def catalogue() -> dict[str, Any]:
     """The templates that the browser fills in. Charts share theirs with the report."""
-    texts = {**catalog("report"), **catalog("dashboard")}
+    texts = {key: _templates(entry) for key, entry in {**catalog("report"), **catalog("dashboard")}.items()}
     return {
-        "texts": {key: _templates(entry) for key, entry in texts.items()},
+        "texts": texts | {code: [text(code, lang) for lang in LANGUAGES] for code in TITLES},
         "states": {key: [*_templates(entry), STYLES[key][0]] for key, entry in catalog("state").items()},
         "verdicts": _labels("verdict") | {UNSAVED: [text("view.unsaved", lang) for lang in LANGUAGES]},
         "causes": _labels("cause"),

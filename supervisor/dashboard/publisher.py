@@ -20,9 +20,8 @@ from supervisor.view.snapshot import RunSeen
 from supervisor.view.unmanaged import Refresher
 
 FLEET = ""
-_EVERY_S = 1.0
-_LARGE = 2048  # ranks; of more, and of more than a hundred runs, a picture comes half as often
-_MANY = 100
+_EVERY_S, _LONGEST_S = 1.0, 5.0  # between two pictures
+_REST = 4  # times the CPU time of the last picture
 _UNWANTED_S = 30.0  # after the last viewer
 _BREATH_S = 0.002
 TRACK_S = 10.0  # between two columns of the map of nodes over time
@@ -116,29 +115,28 @@ class Painter:
 
     def _paint(self, name: str, channel: Channel, runs: dict[str, RunSeen]) -> None:
         """One picture. Whatever is wrong with a run's files is told once, and costs the others nothing."""
-        ticked_at = self._ticked_at
+        ticked_at, began, unfinished = self._ticked_at, time.thread_time(), False
         try:
             if name == FLEET:
                 channel.show(fleet(runs.values()), ticked_at, time.time())
-                pace = _EVERY_S * (2 if len(runs) > _MANY else 1)
             else:
-                pace = self._paint_run(name, channel, runs.get(name), ticked_at)
+                unfinished = self._paint_run(name, channel, runs.get(name), ticked_at)
             self._trouble.pop(name, None)
         except Exception as error:  # a thread's edge: the page must not end with one file
-            pace = _EVERY_S
             what = f"{type(error).__name__}: {error}"
             if self._trouble.get(name) != what:
                 self._trouble[name] = what
                 self._say(Message("daemon.page_failed", name=name or "/", error=what))
             if name != FLEET:
                 channel.show({"head": header(build_view(undisplayable(name, error)))}, ticked_at, time.time())
-        self._due_at[name] = time.monotonic() + pace
+        rest_s = min(_LONGEST_S, max(_EVERY_S, _REST * (time.thread_time() - began)))
+        self._due_at[name] = time.monotonic() + (0.0 if unfinished else rest_s)
 
-    def _paint_run(self, name: str, channel: Channel, seen: RunSeen | None, ticked_at: float) -> float:
-        """Seconds to the next picture."""
+    def _paint_run(self, name: str, channel: Channel, seen: RunSeen | None, ticked_at: float) -> bool:
+        """Whether more of the metrics is to be read at once."""
         if seen is None:  # removed
             self._forget(name)
-            return _EVERY_S
+            return False
         picture = self._pictures.setdefault(name, RunPicture(self._root.run(name), _breathe))
         looked_at = seen.seen_at if seen.shown and not seen.state.final else None
         painted = picture.paint(seen)
@@ -147,9 +145,7 @@ class Painter:
         channel.show(painted, looked_at or ticked_at, time.time())
         if picture.unfinished:
             self._wake.set()
-            return 0.0
-        ranks = len(seen.observation.workers) if seen.observation else 0
-        return _EVERY_S * (2 if ranks > _LARGE else 1)
+        return picture.unfinished
 
     def _forget(self, name: str) -> None:
         with self._lock:

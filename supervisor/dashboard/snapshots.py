@@ -1,7 +1,6 @@
 """The JSON snapshots that the dashboard serves: the run list, and one run with its history and metrics."""
 
 import json
-import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -10,7 +9,7 @@ from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.layout import RunDir
 from contract.states import RunState
-from supervisor.dashboard.current import header, list_row
+from supervisor.dashboard.current import header, list_row, rounded, speed_panel
 from supervisor.dashboard.history import incident_rows, past
 from supervisor.dashboard.ranks import rank_map
 from supervisor.dashboard.stacks import Stacks
@@ -74,6 +73,7 @@ class RunPicture:
             "head": header(view, newest[0] if newest else None),
             **self._past,
             "incidents": self._incidents,
+            "speed": speed_panel(view),
             "stacks": self._stacks.look(history),
             "curves": _curves(self._curves.look(history), self._curves.behind, history),
         }
@@ -110,10 +110,5 @@ def _points(points: dict[int, Point]) -> dict[str, list[float]]:
 
 
 def _values(point: Point) -> list[float]:
-    values = [_short(point.low), _short(point.high), _short(point.mean)]
+    values = [rounded(value, digits=5) or 0.0 for value in (point.low, point.high, point.mean)]
     return values[:1] if values[0] == values[1] else values
-
-
-def _short(value: float) -> float:
-    """Five digits are more than a chart can show."""
-    return float(f"{value:.5g}") if math.isfinite(value) else 0.0

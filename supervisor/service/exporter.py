@@ -4,7 +4,6 @@ Series per run are bounded: no job, step, rank or message is a label, and of fin
 An unknown value has no series.
 """
 
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -175,7 +174,6 @@ def _training(view: RunView) -> Iterator[Metric]:
     loss, norm = (numbers.loss, numbers.norm) if numbers else (None, None)
     if curve and curve.sampled:
         norm = None
-    speed = curve.tokens_per_s if curve and math.isfinite(curve.tokens_per_s) else None
     phases = Counter(worker.phase.word for _, worker in view.observation.workers if not worker.stand_in)
     yield _labelled(view, GaugeMetricFamily, "ranks", "Ranks by phase.", "phase", phases)
     for name, description, value in (
@@ -183,7 +181,7 @@ def _training(view: RunView) -> Iterator[Metric]:
         ("last_progress_timestamp_seconds", "Of the worker idle longest.", progress[1] if progress else None),
         ("stalled", "1 while progress is overdue and there is no proof of a hang.", view.stall is not None),
         ("step_time_median_seconds", "Median step time.", pace.usual_s if pace else None),
-        ("tokens_per_second", "Median throughput of the latest steps.", speed),
+        ("tokens_per_second", "Throughput of the latest steps.", view.tokens_per_s),
         ("loss", "Median loss of the latest steps.", loss),
         ("grad_norm", "Median gradient norm of the latest steps.", norm),
         ("effective_time_ratio", "Share of the elapsed time not lost to faults.", view.ettr),

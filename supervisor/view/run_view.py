@@ -1,5 +1,6 @@
 """`RunView`: every fact about a run that more than one output shows, derived in one place."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -195,6 +196,12 @@ class RunView:
             return "", "", ""
         missing = unmeasured(speed, max(self.rank_count, self._training.world_size))
         return evidence(speed, speed.limit), advice(speed, speed.limit), missing
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        """Of the timed steps, or else of the newest metrics."""
+        curve, timed = self.observation.curve, self.speed.per_second("tokens") if self.speed else None
+        return timed or (curve.tokens_per_s if curve and math.isfinite(curve.tokens_per_s) else None)
 
     @property
     def left_s(self) -> float | None:

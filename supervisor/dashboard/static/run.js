@@ -4,6 +4,7 @@ import { Charts } from "./charts.js";
 import { el, prose, put, redraw, table } from "./dom.js";
 import { lifeStrip } from "./life.js";
 import { Ranks } from "./ranks.js";
+import { Speed } from "./speed.js";
 import { Track } from "./track.js";
 import { cause, colon, failure, headline, isUrgent, length, moment, number, phase, pick, say, size, whole } from "./words.js";
 
@@ -15,6 +16,7 @@ export class Run {
     this.name = name;
     this.charts = new Charts();
     this.ranks = new Ranks();
+    this.speed = new Speed();
     this.track = new Track();
     this.open = new Set(); // details that somebody has opened
   }
@@ -30,7 +32,7 @@ export class Run {
     return [
       el("h1", {}, this.name), parts.bar, parts.tiles,
       el("section", {}, el("h2", {}, say("life")), parts.life),
-      parts.incidents, parts.stacks, parts.notices,
+      parts.incidents, parts.stacks, parts.notices, this.speed.make(),
       el("section", {}, el("h2", {}, say("values")), ...this.charts.make()),
       this.tables, this.over, parts.checkpoints, parts.changed, parts.story,
     ];
@@ -40,8 +42,9 @@ export class Run {
     if (!picture?.head) return;
     const { parts } = this;
     const sections = {
-      head: () => { this.bar(parts.bar, picture.head); this.tiles(parts.tiles, picture.head, picture.curves); },
+      head: () => { this.bar(parts.bar, picture.head); this.tiles(parts.tiles, picture.head, picture.speed?.step_s ?? lately(picture.curves)); },
       life: () => this.strip(picture.life),
+      speed: () => this.speed.update(picture.speed),
       curves: () => this.charts.update(picture.curves || {}),
       ranks: () => { this.tables.hidden = !picture.ranks; this.ranks.update(picture.ranks); },
       track: () => { this.over.hidden = !Object.keys(picture.track?.columns || {}).length; if (!this.over.hidden) this.track.update(picture.track); },
@@ -100,8 +103,8 @@ export class Run {
     try { await navigator.clipboard.writeText(text); put(button, say("copied")); } catch { getSelection().selectAllChildren(button.previousElementSibling); }
   }
 
-  tiles(place, head, curves) {
-    const step = head.pace?.[1] ?? lately(curves);
+  tiles(place, head, timed) {
+    const step = head.pace?.[1] ?? timed;
     const pace = head.pace ? `${length(step)} (${say("usual", { seconds: length(head.pace[0]) })})` : length(step);
     this.moved = el("b", {}, "-");
     this.movedAt = head.moved_at ?? null;

@@ -10,15 +10,19 @@ from contract.journaling import _events as ev
 from contract.journaling.history import History
 from contract.journaling.journal import JournalReader
 from contract.journaling.replay import apply, fold
+from contract.messages import localize
 from contract.protocol.metrics import merged
 from supervisor.report.build import report_facts
 from supervisor.report.page import page as report_page
+from supervisor.view.run_view import build_view
 from supervisor.view.snapshot import RunSeen
+from supervisor.view.speed import speed_lines
+from supervisor.view.status import status_output
 from tests.matrix import cases
 from tests.ports import free_port
 from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import failure
-from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, history_of, look_at, page_of
+from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, bars, history_of, look_at, page_of, timed
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 from tests.supervisor.view.stored import append, stored_run
@@ -269,7 +273,8 @@ def test_nothing_hangs_over_the_edge_and_axe_finds_no_serious_fault(
     over = fold(JournalReader(run.journal).new())
     trains = ev.StateChanged(state="running", reason="")
     going = apply(over, ev.Event(seq=9999, time=time.time(), epoch=1, body=trains))
-    live = look_at(run.run_id, odd={3: {"idle_s": 40.0}, 5: {"exit_code": 1}}, history=going)
+    odd = timed(16, {1: 0.1}) | {3: {"idle_s": 40.0}, 5: {"exit_code": 1}}
+    live = look_at(run.run_id, odd=odd, history=going)
     runs = [live, *many(root, 3)]
     context = browser.new_context(
         viewport={"width": width, "height": 900}, color_scheme=scheme, bypass_csp=True
@@ -323,6 +328,47 @@ def test_states_are_told_by_words_and_shapes_besides_colours(root, view) -> None
         # Without any colour a failed rank still differs from one that moves: it has a hole.
         flat = view.evaluate(LOOK)
         assert flat == [False, False, True], "1 has failed, 2 is stopped, 3 moves"
+
+
+def test_the_speed_panel_marks_the_slow_rank_and_says_what_status_says(root, view) -> None:
+    run = bare_run(root, "r-1")
+    runs = [look_at(run.run_id, nodes=1, size=3)]
+
+    def shows(odd: dict[int, dict]) -> None:
+        runs[0] = look_at(run.run_id, nodes=1, size=3, odd=odd)
+        painter.ticked()
+
+    def status_says(language: str) -> list[str]:
+        lines = speed_lines(status_output(build_view(runs[0]))["speed"])
+        return [localize(line, language).replace("`", "") for line in lines]
+
+    with page_of(root, lambda: runs) as (painter, port):
+        visit(view, port, f"#/{run.run_id}")
+        view.locator(".verdict.ok").wait_for()
+        assert view.locator("#speed").is_hidden()
+        shows(timed(3, {1: 0.11}))
+        view.locator("#speed li b").wait_for()
+        usual = pytest.approx({"data": 0.05, "forward": 0.15, "backward": 0.3, "wait": 0.5}, abs=0.005)
+        slow = pytest.approx({"data": 0.55, "forward": 0.15, "backward": 0.3}, abs=0.005)
+        assert bars(view) == {"rank 0": usual, "rank 1 ▲ slow": slow, "rank 2": usual}
+        assert view.locator("#speed > div p").all_inner_texts() == status_says("en")
+        assert "Rank 1 on node n0 waits 0.11 s for data" in status_says("en")[1]
+        assert {"1920\nTokens/s", "0.2 s\nStep time"} <= set(view.locator(".tiles div").all_inner_texts())
+
+        view.locator("#speed li").nth(1).hover()
+        figures = "rank 1 ▲ slow: data 110 · forward 30 · backward 60 ms per step"
+        assert text_of(view, "#speed .cell") == figures
+        view.mouse.move(0, 0)
+        view.locator("#speed li").nth(2).focus()
+        shows(timed(3, {2: 0.1}))
+        view.locator("#speed .cell", has_text="rank 2 ▲ slow: data 100").wait_for()
+        assert view.locator("#speed li:focus b").count() == view.locator("#speed li b").count() == 1
+
+        view.locator("#language").click()
+        view.locator("#speed li b", has_text="慢").wait_for()
+        assert view.locator("#speed > div p").all_inner_texts() == status_says("zh")
+        shows({})
+        view.locator("#speed").wait_for(state="hidden")
 
 
 @pytest.mark.slow  # a large case
