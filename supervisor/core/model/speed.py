@@ -190,7 +190,7 @@ def _latest(ranks: Sequence[RankSpeed], step_s: float) -> Limit | None:
             least_s, sigmas * math.hypot(deviation, usual_sd) / math.sqrt(item.details.timed or 1)
         ):
             late.append((late_s, item))
-    late.sort(key=lambda pair: -pair[0])
+    late = sorted(late, key=lambda pair: -pair[0])[: len(ranks) // 2]  # they may be late at different points
     return _explained(late[0][0], tuple(item for _, item in late), ranks) if late else None
 
 

@@ -40,6 +40,7 @@ CASES = {
     "5 % slower": (speed_of(8, only=[((5,), {"backward": 0.65})]), "compute", "compute", []),
     "slower by chance": (speed_of(8, only=[((5,), SLOWER)], work_sd=0.2, timed=9), "compute", "compute", []),
     "one loader": (speed_of(8, only=[((5,), {"data": 0.9})]), "data", "data", [5]),
+    "two, at different points": (speed_of(2, only=[((0,), {"other": 0.2}), ((1,), {"data": 0.9})]), "data", "data", [1]),
     "all loaders": (speed_of(8, data=0.5), "data", "data", []),
     "loaders that stall in turn": (speed_of(8, data=0.1, data_sd=0.4, wait=0.5), "data", "data", []),
     "one rank's logging": (speed_of(4, only=[((0,), {"other": 0.4})]), "other", "compute", [0]),
