@@ -28,4 +28,4 @@ else:
 Capability = own._Capability
 StopVote, TrainerEvents = own._StopVote, own._TrainerEvents
 default_store, offer, step_on = own._default_store, own._offer, own._step_on
-report_on = own.WorkerPage.report
+report_on, PROFILE = own.WorkerPage.report, own.Phase.PROFILE

@@ -129,8 +129,7 @@ def assemble(
         )
     )
     orders = Orders(page)
-    cuda = ranks.device.type == "cuda"
-    profiler = Profiler(config.profile, worker, page, engine.module, world_size=ranks.size, cuda=cuda)
+    profiler = Profiler(config.profile, worker, page, engine.module, ranks.size)
     training = Training(
         config=config,
         ranks=ranks,

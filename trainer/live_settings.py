@@ -35,11 +35,12 @@ class HotSettings:
 
     def wanted(self) -> bool:
         """Whether this rank has heard of others than those in force. Only rank 0 ever does."""
-        return self.orders.hot() != self._now or self.orders.profiles_wait
+        return self.orders.hot() != self._now or bool(self.orders.profiles)
 
     def take_over(self, step: int) -> None:
         """Bring rank 0's to all ranks, for the steps after this one. All ranks call it at the same boundary."""
-        heard = dict(self.orders.hot()), self.orders.profiles()
+        heard = dict(self.orders.hot()), self.orders.profiles
+        self.orders.profiles = []
         found: Mapping[str, Any]
         found, profiles = self.ranks.from_leader(heard)
         for order in profiles:

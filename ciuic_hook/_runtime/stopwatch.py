@@ -49,7 +49,7 @@ class Span:
 class Stopwatch:
     """Of the thread that trains. `marks` is None in a step that is not timed.
 
-    `listener` hears each phase but waiting, while a profile is made. `facts` are written with the totals.
+    `listener` hears each span but waiting, while a profile is made. `facts` are written with the totals.
     """
 
     def __init__(self) -> None:
@@ -58,7 +58,8 @@ class Stopwatch:
         self.thread = 0
         self.device: Any = None  # None: the host's clock
         self.facts: dict[str, float] = {}
-        self.listener: Callable[[str], object] | None = None
+        self.listener: Callable[[Span], object] | None = None
+        self.recent: deque[float] = deque(maxlen=20)  # seconds of the last steps
         self.steps = 0
         self._record: Record | None = None
         self._stream: Any = None
@@ -85,8 +86,8 @@ class Stopwatch:
             self._totals[before.phase] += now - self._since
         self.span, self._since = span, now
         self._mark(now)
-        if self.listener is not None and WAIT not in (before.phase, span.phase):
-            self.listener(span.phase)
+        if self.listener is not None and span.phase != WAIT:
+            self.listener(span)
         return before
 
     def begin_wait(self, asynchronous: bool) -> Span | None:
@@ -122,6 +123,7 @@ class Stopwatch:
             self._unread.clear()
         else:
             self._step_s += (seconds - self._step_s) / min(self.steps - _WARM_UP, 16)
+            self.recent.append(seconds)
             self._totals["steps"] += 1
             self._totals["elapsed"] += seconds
             self._read()

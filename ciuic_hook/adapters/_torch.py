@@ -17,7 +17,7 @@ from ciuic_hook._runtime.snapshots import capture
 from ciuic_hook._runtime.stopwatch import FEATURE as _TIMING
 from ciuic_hook._runtime.stopwatch import saving, stopwatch
 from ciuic_hook._runtime.trials import MAY_DIVERGE
-from ciuic_hook.adapters import _loss, _observed, phases
+from ciuic_hook.adapters import _loss, _observed, phases, profiles
 from ciuic_hook.adapters import _steps as counting
 from ciuic_hook.adapters._state.passed_phases import PassedPhases
 from ciuic_hook.adapters._steps import Steps, steps
@@ -49,6 +49,10 @@ def instrument(torch: Any) -> None:
         "nn.utils.clip_grad_norm_": _clip,
         f"{scaler}.scale": _scale,
         f"{scaler}.update": _update_scale,
+        "profiler.profile.start": profiles.start,
+        "profiler.profile.stop": profiles.stop,
+        "autograd.profiler.profile.__enter__": profiles.start,
+        "autograd.profiler.emit_nvtx.__enter__": profiles.start,
         "save": partial(_save, True, "save"),
     }
     job = attempt(_GUARDING, current_job)
@@ -210,6 +214,7 @@ def _saved(target: Any) -> None:
 
 
 def _at_exit() -> None:
+    attempt(profiles.FEATURE, profiles.profiler.end)
     attempt(_TIMING, stopwatch.write)
     if activity.counted and (rank := current()) is not None:
         attempt(counting.FEATURE, lambda: rank.update(**activity.counted))

@@ -34,6 +34,7 @@ from ciuic_hook._runtime.stopwatch import (
     Span,
     stopwatch,
 )
+from ciuic_hook.adapters import profiles
 
 _TAKEOVER = 64  # updates by other optimizers, after which the first one's training is over
 _MOST_DATASETS = 64
@@ -53,6 +54,7 @@ class Phases:
 
     def fetching(self, iterator: Any, dataset: int) -> Span | None:
         """Returns the span to go on with, if it reads for the training."""
+        attempt(profiles.FEATURE, profiles.profiler.check)
         phase = stopwatch.span.phase
         if not _trains_here() or phase in (DATA, SAVE, BACKWARD):
             return None
@@ -74,6 +76,7 @@ class Phases:
         self._await_forward(following)
 
     def forward(self, model: Any, inputs: Any) -> None:
+        attempt(profiles.FEATURE, profiles.profiler.check)
         if stopwatch.span.phase == OTHER and _trains_here():
             self._begin_pass(FORWARD)
             self._inputs = None if self._datasets else inputs
@@ -144,6 +147,7 @@ class Phases:
         if pending and leader is optimizer and _trains_here():
             self._passed_over = 0
             stopwatch.stepped()
+            attempt(profiles.FEATURE, profiles.profiler.stepped)
             if stopwatch.steps == 3:
                 self._describe()
             self._await_forward(None)
@@ -158,7 +162,7 @@ class Phases:
     def _await_forward(self, span: Span | None) -> None:
         if span is not None:
             stopwatch.switch(span)
-        if stopwatch.marks is not None and stopwatch.span.phase == OTHER:
+        if (stopwatch.marks is not None or stopwatch.listener) and stopwatch.span.phase == OTHER:
             activity.await_forward()
 
     def _trains_again(self) -> bool:
@@ -190,6 +194,8 @@ def instrument(torch: Any) -> None:
 def marked(phase: str) -> None:
     if phase in APART or stopwatch.span.phase == SAVE:
         attempt(FEATURE, tracker.marked, phase)
+    if phase == "exit":
+        attempt(profiles.FEATURE, profiles.profiler.end)
 
 
 def evaluate(original: Callable[..., Any], model: Any, /) -> Any:

@@ -1,15 +1,21 @@
 """What the profile of one rank says: written beside its trace, read by the supervisor."""
 
-from dataclasses import asdict, dataclass
+import contextlib
+import json
+import subprocess
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from contract import files
 from contract.decoding import read_record
+from contract.installation import module_command
 
 VERSION = 1
 TRACE = ".pt.trace.json.gz"  # what TensorBoard's profile plugin looks for; Perfetto opens it as it is
 SLOW = "slow-"  # how the orders of profiles begin that slowness asked for
 REST = "rest"  # the part of a step that no region names
+_PATIENCE_S = 600.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +94,31 @@ def summary_of(directory: Path, rank: int) -> Path:
 
 def trace_of(directory: Path, rank: int) -> Path:
     return directory / f"rank-{rank:05d}{TRACE}"
+
+
+def raw_trace_of(directory: Path, rank: int) -> Path:
+    return trace_of(directory, rank).with_suffix("")
+
+
+def finish_profile(directory: Path, facts: dict[str, Any], keep: int) -> None:
+    """Have a process of its own summarize the raw trace, or write why there is no summary. It blocks."""
+    task = {"regions": facts.pop("regions", []), "profile": facts, "directory": str(directory), "keep": keep}
+    profile, errors = RankProfile(**facts), ""
+    if not profile.error:
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            errors = subprocess.run(
+                module_command("trainer.profiling"),
+                input=json.dumps(task),
+                text=True,
+                capture_output=True,
+                timeout=_PATIENCE_S,
+                check=False,
+            ).stderr
+    with contextlib.suppress(OSError):
+        if not summary_of(directory, profile.rank).exists():  # the agent cannot learn a child's exit code
+            error = profile.error or errors.strip().rpartition("\n")[2] or "no_summary"
+            directory.mkdir(parents=True, exist_ok=True)
+            write_profile(directory, replace(profile, error=error))
 
 
 def write_profile(directory: Path, profile: RankProfile) -> None:

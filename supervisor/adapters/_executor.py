@@ -359,7 +359,7 @@ class ActionExecutor:
         self.say(Message("daemon.forwarding", command=action.kind or "settings", reason=action.reason))
         args: dict[str, Any] = {}
         if action.kind == OrderKind.PROFILE:
-            args = {"steps": action.steps, "ranks": list(action.ranks)}
+            args = {"steps": action.steps, "ranks": list(action.ranks), "generation": current.generation}
             if action.order not in self.history.profiles_asked:
                 self.journal.append(
                     ev.ProfileAsked(

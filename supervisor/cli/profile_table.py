@@ -41,7 +41,7 @@ class ProfileOutput:
 
 def places(run: RunDir) -> list[Path]:
     """The directories of the run's profiles, oldest first."""
-    return sorted(run.attempts.glob("*/profile/g*-step-*"))
+    return sorted(run.attempts.glob("*/profile/g*-*"))
 
 
 def facts(run: RunDir, found: Sequence[Path]) -> dict[str, Any]:
@@ -70,7 +70,7 @@ def _rank(place: Path, item: RankProfile, language: str) -> list[str]:
     steps = f"{item.first_step}-{item.first_step + item.steps - 1}"
     timing = item.timing
     if timing is None:
-        return [f"rank {item.rank}: {item.error}"]
+        return [f"rank {item.rank}: {localize(label('profile_error', item.error), language)}"]
     titles = [text(f"profile_table.column_{name}", language) for name in _COLUMNS]
     return [
         text("profile_table.rank", language, rank=item.rank, steps=steps, seconds=timing.step_s),

@@ -56,7 +56,7 @@ def test_trainer_ranks_save_a_complete_checkpoint_at_the_same_step(job, options)
         (Source.FRAMEWORK, "transformers", True)
     }
     assert math.isfinite(job.page(records[0]).loss)
-    assert job.page(records[0]).capabilities == _Capability.SAVE_ON_REQUEST
+    assert job.page(records[0]).capabilities == _Capability.SAVE_ON_REQUEST | _Capability.PROFILES
     step = request_save(job, records)
     saved = {path.name: path.read_bytes() for path in (job.folder / f"out/checkpoint-{step}").iterdir()}
     assert saved.keys() >= {"optimizer.pt", "rng_state_0.pth", "rng_state_1.pth", "trainer_state.json"}
@@ -86,7 +86,7 @@ def test_the_progress_callback_reports_and_saves_alone(job):
 def test_the_progress_callback_stops_all_ranks_when_one_is_signalled(job):
     start(job, sys.executable, "transformers", {"save_strategy": "no", "progress": True}, *TORCHRUN)
     records = training(job, 2)
-    assert [job.page(record).capabilities for record in records] == [_Capability.SAVE_ON_REQUEST] * 2
+    assert all(job.page(record).capabilities & _Capability.SAVE_ON_REQUEST for record in records)
     os.kill(records[1].pid, signal.SIGUSR1)
     job.started[-1].wait()
     (saved,) = (job.folder / "out").glob("checkpoint-*")

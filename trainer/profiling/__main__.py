@@ -8,22 +8,23 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from contract.protocol.profile import RankProfile, trace_of, write_profile
-from trainer.profiling.summary import summarise
+from contract.protocol.profile import RankProfile, raw_trace_of, trace_of, write_profile
+from trainer.profiling.summary import name_regions, summarise
 
 
 def main() -> None:
     """Compress the trace, write what it says, and make room for the next profile."""
     os.nice(10)
     task = json.load(sys.stdin)
-    profile, raw, keep = RankProfile(**task["profile"]), Path(task["trace"]), int(task["keep"])
+    profile, place = RankProfile(**task["profile"]), Path(task["directory"])
+    raw = raw_trace_of(place, profile.rank)
     trace = json.loads(raw.read_bytes())
-    with raw.open("rb") as source, gzip.open(trace_of(raw.parent, profile.rank), "wb", 3) as target:
-        shutil.copyfileobj(source, target, 1 << 20)
+    name_regions(trace, task["regions"])
+    trace_of(place, profile.rank).write_bytes(gzip.compress(json.dumps(trace).encode(), 3))
     raw.unlink()
-    write_profile(raw.parent, replace(profile, timing=summarise(trace)))
+    write_profile(place, replace(profile, timing=summarise(trace)))
     if profile.rank == profile.ranks[0]:
-        for old in sorted(raw.parent.parent.iterdir())[:-keep]:
+        for old in sorted(place.parent.iterdir())[: -task["keep"]]:
             shutil.rmtree(old, ignore_errors=True)
 
 

@@ -3,12 +3,14 @@
 import bisect
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
+from ciuic_hook._runtime.capture import PREFIX
+from ciuic_hook._runtime.stopwatch import OTHER
 from contract.protocol.profile import REST, Operator, Region, Timing
 
-PREFIX = "ciuic."  # of the regions' names in the trace
-PART = "part."  # and of those of the network's parts, inside the regions
+PART = "part."  # of the names of the network's parts, inside the regions
 _STEP = "ProfilerStep#"
 _BACKWARD = "autograd::engine::evaluate_function"
 _ON_DEVICE = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})
@@ -19,6 +21,14 @@ _TOP = 12
 
 Event = Mapping[str, Any]
 Span = tuple[float, float]
+
+
+def name_regions(trace: Mapping[str, Any], names: Sequence[str]) -> None:
+    """Give the regions their final names, which are known only once they have ended."""
+    notes = (event for event in trace["traceEvents"] if event.get("cat") == "user_annotation")
+    regions = sorted((event for event in notes if event["name"].startswith(PREFIX)), key=_span)
+    for event, name in zip(regions, names, strict=False):
+        event["name"] = PREFIX + name
 
 
 def summarise(trace: Mapping[str, Any]) -> Timing:
@@ -64,9 +74,11 @@ def summarise(trace: Mapping[str, Any]) -> Timing:
         if "correlation" in event.get("args", {})
     }
     found = _regions(sorted(regions), device, launches, trace["traceEvents"], each)
+    other = next((region for region in found if region.name == OTHER), Region(name=OTHER, seconds=0.0))
+    found = [region for region in found if region is not other]
     named = sum(region.seconds for region in found)
     total = whole * each
-    rest = Region(name=REST, seconds=max(0.0, total - named))
+    rest = replace(other, name=REST, seconds=max(0.0, total - named))
     return Timing(
         step_s=total,
         device="cuda" if device else "cpu",

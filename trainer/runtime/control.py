@@ -18,7 +18,7 @@ class Orders:
         self._done: set[str] = set()
         self._hot: Mapping[str, Any] = {}
         self._save = False
-        self._profiles: list[dict[str, Any]] = []
+        self.profiles: list[dict[str, Any]] = []  # as of the last look; the reader empties it
 
     def checkpoint_wanted(self) -> bool:
         """Whether an order to save now has come since the last call. One load when nothing has come."""
@@ -30,18 +30,6 @@ class Orders:
         """The settings that were changed while the run trains, as this rank has heard of them."""
         self._look()
         return self._hot
-
-    @property
-    def profiles_wait(self) -> bool:
-        """Whether a profile is ordered that `profiles` has not given out yet."""
-        self._look()
-        return bool(self._profiles)
-
-    def profiles(self) -> list[dict[str, Any]]:
-        """The profiles that were ordered since the last call."""
-        self._look()
-        found, self._profiles = self._profiles, []
-        return found
 
     def _look(self) -> None:
         if self._page.orders_sequence() == self._sequence:
@@ -58,4 +46,4 @@ class Orders:
                 log.info("order %s: checkpoint now", identity)
                 self._save = True
             elif kind == "profile":
-                self._profiles.append(order)
+                self.profiles.append(order)

@@ -37,6 +37,7 @@ from slurm.agent.workers._shared_folder import FolderWatch
 from slurm.agent.workers.fork_server import _SHUTDOWN
 from slurm.agent.workers.job_processes import JobProcesses
 from slurm.agent.workers.launch import Launch, cpus_of, threads_of, told_of
+from slurm.agent.workers.profiles import ScriptProfiles
 from slurm.agent.workers.progress_records import (
     make_page_directory,
     page_directory,
@@ -100,7 +101,7 @@ class ProgramRunner:
         )
         self._peer_signalled = self.completed = self._released = False
         self._unscheduled, self._finished_at = me.local or me.joined, float("inf")
-        self._commands = CommandForwarder()
+        self._commands, self._profiles = CommandForwarder(), ScriptProfiles(run, config)
         self._timed: dict[int, Watched] = {}  # by rank, like the next
         self._ended: dict[int, tuple[object, ...]] = {}
         self._disk, self._leads = DiskWatch(run, config), False
@@ -184,6 +185,8 @@ class ProgramRunner:
         self.workload.grace = grace
 
     def forward_commands(self, control: Control | None) -> None:
+        if self._config.job.command and control and control.at == (self._attempt, self._generation):
+            self._profiles.poll(control, self.workload.watched, time.monotonic())
         first = next((worker for worker in self.workload.watched if worker.rank == 0), None)
         if first is None:
             return

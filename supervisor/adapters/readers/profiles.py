@@ -25,7 +25,7 @@ def profile_news(
     if not asked and not config.profile.at_steps and not config.profile.every_steps:
         return ()
     found = []
-    places = sorted(run.attempt(observation.attempt).profiles.glob("g*-step-*"))
+    places = sorted(run.attempt(observation.attempt).profiles.glob("g*-*"))
     for place in places:
         if str(place) in known:
             continue

@@ -38,6 +38,7 @@ from supervisor.core.detect.timeouts import (
     usual_of,
 )
 from supervisor.core.messages._labels import label
+from supervisor.core.model._capabilities import Capability, can
 from supervisor.core.model._context import Look, distinct_workers, is_training, output_idle_s, position
 from supervisor.core.model._training import training_of
 from supervisor.core.model.observation import NodeSeen
@@ -74,7 +75,7 @@ class Standstill:
 
 def judge_hang(look: Look) -> Verdict | None:
     """STALLED at the learned limit; HUNG on proof, or when the stall outlasts its deadline."""
-    found = None if _all_moving(look) else standstill_of(look)
+    found = None if _all_moving(look) or _profiling(look) else standstill_of(look)
     if found is None:
         return None
     found = _after_loader_hang(look, found)
@@ -105,6 +106,13 @@ def _all_moving(look: Look) -> bool:
     """Whether no limit can have passed. This spares a large healthy run the search for the rank that is behind."""
     idle_s = max((worker.idle_s for worker in distinct_workers(look.observation)), default=0.0)
     return look.history.open_stall is None and idle_s <= _shortest_limit_s(look.config.monitor)
+
+
+def _profiling(look: Look) -> bool:
+    """Whether a script's rank starts or exports a profile. The others wait for it in any phase."""
+    limit_s = look.config.monitor.save_s
+    pauses = any(item.phase is Phase.PROFILE and item.idle_s <= limit_s for _, item in look.live_workers)
+    return pauses and not can(look.observation, look.config, Capability.FULL_PROGRESS)
 
 
 def _judge_stall(look: Look, found: Standstill, limit: Limit) -> Verdict | None:

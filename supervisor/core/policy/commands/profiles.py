@@ -13,6 +13,7 @@ from supervisor.core.messages._labels import label
 from supervisor.core.messages.events import summary, user
 from supervisor.core.messages.ranks import some_ranks
 from supervisor.core.model._capabilities import Capability, can
+from supervisor.core.model._context import launched, launched_ranks
 from supervisor.core.model.actions import Action, Answer, PassOn
 from supervisor.core.policy.case import Case
 
@@ -93,6 +94,8 @@ def order(case: Case, identity: str, reason: str, steps: int = 0, ranks: tuple[i
 def _ranks(case: Case) -> int:
     """The world size of the running generation, which may have fewer nodes than the job."""
     job = case.config.job
+    if job.launch_mode != "rank" or launched(case.observation):
+        return launched_ranks(case.observation)
     return (len(case.observation.members) or job.nodes) * job.ranks_per_node
 
 
@@ -123,9 +126,9 @@ def _again(case: Case) -> tuple[Action, ...]:
 
 
 def _slow(case: Case) -> tuple[Action, ...]:
-    """A short profile when the run is found to be slow: of who is suspected, and of one beside it to compare with."""
+    """A short profile of the built-in trainer when it is slow: of the suspects, and of one rank to compare with."""
     notice, wanted = open_notice(case.history.notices), case.config.profile
-    able = can(case.observation, case.config, Capability.PROFILES)
+    able = can(case.observation, case.config, Capability.PROFILES | Capability.FULL_PROGRESS)
     if notice is None or case.history.slow_profiles >= wanted.on_slow or not able:
         return ()
     identity = f"{SLOW}{notice.number}"
@@ -149,7 +152,8 @@ def sentence(profile: RankProfile, language: str) -> str:
     """Where one rank's time went, in a line."""
     timing = profile.timing
     if timing is None:
-        return localize(Message("evidence.no_profile", rank=profile.rank, error=profile.error), language)
+        error = label("profile_error", profile.error)
+        return localize(Message("evidence.no_profile", rank=profile.rank, error=error), language)
     largest = sorted(timing.regions, key=lambda region: -region.seconds)[:4]
     shares = (join([label("region", item.name), _share(item.seconds, timing)], "space") for item in largest)
     step_time = [Message("evidence.step_time", seconds=timing.step_s)]

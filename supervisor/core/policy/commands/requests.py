@@ -301,6 +301,8 @@ def _not_possible(case: Case, request: Request) -> Answer:
         case RequestKind.SET if state.final and state is not RunState.COMPLETED:
             of_config = all("." in item.partition("=")[0] for item in request.settings)
             code = "request.set_with_resume" if of_config else "request.resume_first"
+        case RequestKind.PROFILE if request.id in case.history.profiles_asked:
+            code = "request.profile_interrupted"
         case _:
             code = "request.not_applicable"
     outcome = Message(code, state=label("state", state), request=label("request", request.kind))
