@@ -19,10 +19,10 @@ _WAIT_S = 300.0
 def profile(
     run: Name,
     steps: Annotated[
-        int | None, typer.Option("--steps", min=1, max=20, help="Steps to profile. Default: from the recipe.")
+        int | None, typer.Option("--steps", min=1, max=20, help="Steps to profile. Usually 3, on GPUs 1.")
     ] = None,
     ranks: Annotated[
-        str, typer.Option("--ranks", metavar="N,N…", help="Ranks to profile. Default: from the recipe.")
+        str, typer.Option("--ranks", metavar="N,N…", help="Ranks to profile. Default: the recipe's, or 0.")
     ] = "",
     show: Annotated[bool, typer.Option("--show", help="Show the latest existing profile.")] = False,
     as_json: Annotated[
