@@ -79,10 +79,8 @@ class Capture:
             self._profile.export_chrome_trace(trace)
         self._profile = None
         gc.collect()  # torch's profiler is a reference cycle; freeing its events takes long too
-        self.facts.update(
-            steps=len(took), profiled_s=statistics.median(took), stopped_s=perf_counter() - begun
-        )
-        self.facts["regions"] = [span.phase for span in self._spans]
+        self.facts.update(profiled_s=statistics.median(took), stopped_s=perf_counter() - begun)
+        self.facts.update(steps=len(took), regions=[span.phase for span in self._spans])
 
     def abandon(self, error: str) -> None:
         """`error`: a text, or the name of a `profile_error` label."""

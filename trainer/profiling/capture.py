@@ -24,13 +24,8 @@ class Profiler:
     """Called by every rank between two steps. All know of every profile, so that all agree on which steps it has."""
 
     def __init__(self, wanted: Profile, worker: Worker, page: WorkerPage, network: Any, size: int) -> None:
-        self._wanted, self._worker, self._page, self._network, self._size = (
-            wanted,
-            worker,
-            page,
-            network,
-            size,
-        )
+        self._wanted, self._worker, self._page = wanted, worker, page
+        self._network, self._size = network, size
         self._asked: list[Mapping[str, Any]] = []
         self._ends_at: int | None = None  # the last step of the profile that is going on, on any rank
         self._capture: Capture | None = None
@@ -75,18 +70,16 @@ class Profiler:
 
     def _begin(self, order: Mapping[str, Any], step: int) -> None:
         steps, worker = order.get("steps") or self._wanted.steps, self._worker
-        ranks = [
-            rank for rank in dict.fromkeys(order.get("ranks") or self._wanted.ranks) if rank < self._size
-        ]
+        asked = dict.fromkeys(order.get("ranks") or self._wanted.ranks)
+        ranks = [rank for rank in asked if rank < self._size]
         self._ends_at = step + 1 + steps
         if worker.rank not in ranks:
             return
         log.info("profiles steps %d to %d for %s", step + 2, self._ends_at, order["id"])
         self._capture, self._parts = Capture(steps), Parts(self._network)
-        self._capture.facts.update(
-            run=worker.run.run_id, attempt=worker.attempt, generation=worker.generation
-        )
-        self._capture.facts.update(order=order["id"], first_step=step + 2, rank=worker.rank, ranks=ranks)
+        facts = self._capture.facts
+        facts.update(run=worker.run.run_id, attempt=worker.attempt, generation=worker.generation)
+        facts.update(order=order["id"], first_step=step + 2, rank=worker.rank, ranks=ranks)
         self._capture.start()
 
     def _finish(self) -> None:
