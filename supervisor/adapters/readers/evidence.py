@@ -11,6 +11,8 @@ from contract.protocol.evidence import NodeEvidence, evidence_nodes, readable_ev
 from contract.states import VerdictKind
 from supervisor.core.detect.deadlock import mismatch, waiting_ranks
 from supervisor.core.detect.evidence import _loading_ranks, accused, digest
+from supervisor.core.detect.hang import advanced_s
+from supervisor.core.model._context import Look
 from supervisor.core.model.observation import Observation
 from supervisor.core.policy.dumps import PATIENCE_S, carried_out
 
@@ -23,7 +25,7 @@ def evidence_news(
     run: RunDir, history: History, observation: Observation, config: RunConfig, now: float
 ) -> tuple[EvidenceKept, ...]:
     """Events for what has come since the journal last spoke of it. `now`: the journal's clock."""
-    found = [*_asked(run, history, observation, config)]
+    found = _asked(run, Look(observation=observation, history=history, config=config, now=now))
     for attempt in history.attempts[-2:]:
         for generation in attempt.generations[-2:]:
             kept = _of_failure(run, attempt, generation, now)
@@ -32,12 +34,12 @@ def evidence_news(
     return tuple(found)
 
 
-def _asked(run: RunDir, history: History, observation: Observation, config: RunConfig) -> list[EvidenceKept]:
-    control = observation.control
+def _asked(run: RunDir, look: Look) -> list[EvidenceKept]:
+    history, observation, control = look.history, look.observation, look.observation.control
     wanted = [order for order in control.orders if order.kind == OrderKind.DUMP] if control else []
     found = []
     for order in wanted:
-        if order.id in history.dumps or not carried_out(observation, config, order.id):
+        if order.id in history.dumps or not carried_out(observation, look.config, order.id):
             continue
         at = observation.generation
         places = sorted(run.attempt(observation.attempt).path.glob(f"evidence/g*/{order.id}"))
@@ -46,6 +48,10 @@ def _asked(run: RunDir, history: History, observation: Observation, config: RunC
         stall = history.open_stall
         first = stall.seen.nodes if stall else ()
         kept, read = _kept(run, observation.attempt, at, observation.members, first, order.id)
+        of_stall = any(item.dump_order == order.id for item in history.stalls)
+        if not of_stall and at == observation.generation and (seconds := advanced_s(look)) is not None:
+            found.append(replace(kept, digest=digest(read, seconds)))
+            continue
         kept = replace(kept, waiting=waiting_ranks(read), mismatch=mismatch(read))
         batch = next((text for node in read for text in node.batches.values() if text), "")
         found.append(replace(kept, loading=_loading_ranks(read)[:_NAMED], batch=batch))

@@ -23,13 +23,16 @@ _NETWORK = re.compile(r"/(?:socket\.py|ssl\.py|fsspec/|urllib3/|httpcore/|botoco
 COLLECTIVE = "collective"  # no phase of a page: programs need not mark where they wait for each other
 
 
-def digest(found: Sequence[NodeEvidence]) -> Mapping[str, str]:
-    """Language → two lines: where the ranks stand; and what recorders and devices add to it. Empty: nothing is known."""
+def digest(found: Sequence[NodeEvidence], advanced_s: float | None = None) -> Mapping[str, str]:
+    """Language → two lines: where the ranks stand; and what recorders and devices add to it. Empty: nothing is known.
+
+    `advanced_s`: the age of the last progress of a run that advances. Its pending collectives mean nothing.
+    """
     workers = [worker for node in found for worker in node.workers if worker.os_state]
-    if not workers and not any(device_troubles(gpu) for node in found for gpu in node.gpus):
+    if not (devices := _devices(found)) and not workers:
         return {}
     loaders = dict.fromkeys(_loader(item) for node in found for item in node.loaders)
-    lines = join([*list(loaders)[:2], _stacks(workers)]), _recorders_and_devices(found, workers)
+    lines = join([*list(loaders)[:2], _stacks(workers)]), join([_recorders(workers, advanced_s), *devices])
     return {lang: "\n".join(translate(line, lang)[:_LONGEST] for line in lines) for lang in ("zh", "en")}
 
 
@@ -145,15 +148,19 @@ def _group(group: Group) -> str:
     return described if group.known else aside(described, Message("evidence.no_stack"))
 
 
-def _recorders_and_devices(found: Sequence[NodeEvidence], workers: Sequence[WorkerEvidence]) -> str:
-    parts = [_finding(item, workers) for item in findings(workers)[:1]] or [_no_flight(workers)]
-    for node in found:
-        parts += [
-            because(f"{node.node} GPU {gpu.get('index', '?')}", join(troubles, "comma"))
-            for gpu in node.gpus
-            if (troubles := device_troubles(gpu))
-        ]
-    return join(parts)
+def _recorders(workers: Sequence[WorkerEvidence], advanced_s: float | None) -> str:
+    if advanced_s is not None and not _stopped(workers):
+        return Message("evidence.advances", seconds=advanced_s)
+    return next((_finding(item, workers) for item in findings(workers)), "") or _no_flight(workers)
+
+
+def _devices(found: Sequence[NodeEvidence]) -> list[str]:
+    return [
+        because(f"{node.node} GPU {gpu.get('index', '?')}", join(troubles, "comma"))
+        for node in found
+        for gpu in node.gpus
+        if (troubles := device_troubles(gpu))
+    ]
 
 
 def _finding(item: Finding, workers: Sequence[WorkerEvidence]) -> str:

@@ -92,6 +92,17 @@ def judge_hang(look: Look) -> Verdict | None:
     return _hung(look, found, first) if look.observation.watched_s > first.seconds else None
 
 
+def advanced_s(look: Look) -> float | None:
+    """Seconds since the last progress of a run that advances. None if it starts, stalls or shows no progress."""
+    failed = look.generation is None or look.generation.failure is not None
+    if failed or look.history.open_stall or not is_training(look.observation, look.history):
+        return None
+    if (found := standstill_of(look)) is None:
+        return None
+    limit_s = found.stall.seconds if found.stall else look.config.monitor.hang_floor_s
+    return found.idle_s if found.idle_s <= limit_s else None
+
+
 def _after_loader_hang(look: Look, found: Standstill) -> Standstill:
     """A restart begins at the step of that hang, where the long limit of a first step would apply."""
     before, monitor = _loader_hang_at(look.history, found.worker.step), look.config.monitor
