@@ -89,7 +89,7 @@ def amended(
     before = config.model_dump(mode="json")
     value = config.model_dump(mode="json")
     problems = [problem for item in overrides if (problem := override(value, item))]
-    changed = _settings(before, value)
+    changed = changed_settings(before, value)
     problems += [
         Problem(where=item.key, what=Message("config.immutable", why=Message(IMMUTABLE[item.key])))
         for item in changed
@@ -128,7 +128,7 @@ def amended(
         ]
     if problems:
         raise ConfigError(source, problems)
-    return found, tuple(_settings(before, found.model_dump(mode="json")))
+    return found, tuple(changed_settings(before, found.model_dump(mode="json")))
 
 
 def expanded(config: RunConfig, overrides: Sequence[str], *, source: str) -> list[str]:
@@ -237,12 +237,12 @@ def anchored(
     return [*others, f"job.command={json.dumps(command, ensure_ascii=False)}"]
 
 
-def _settings(before: Mapping[str, Any], after: Mapping[str, Any], at: str = "") -> list[Setting]:
+def changed_settings(before: Mapping[str, Any], after: Mapping[str, Any], at: str = "") -> list[Setting]:
     found: list[Setting] = []
     for key in sorted({*before, *after}):
         old, new = before.get(key), after.get(key)
         if isinstance(old, dict) and isinstance(new, dict):
-            found += _settings(old, new, f"{at}{key}.")
+            found += changed_settings(old, new, f"{at}{key}.")
         elif old != new:
             found.append(Setting(key=f"{at}{key}", before=old, after=new))
     return found

@@ -106,7 +106,7 @@ def differences(
     if node:  # `resume --set` cannot change what the platform starts
         pairs["job.nodes"] = (current["job.nodes"], node.nodes)
     found = [
-        Problem(where=key, what=Message("run_id.differs", old=mask(_shown(old)), new=mask(_shown(new))))
+        Problem(where=key, what=Message("run_id.differs", old=mask(shown(old)), new=mask(shown(new))))
         for key, (old, new) in pairs.items()
         if old != new
     ]
@@ -136,7 +136,7 @@ def same_on_its_node(recorded: Sequence[str], own: Sequence[str], values: Sequen
     return re.fullmatch(pattern, "\0".join(own)) is not None
 
 
-def _shown(value: object) -> str:
+def shown(value: object) -> str:
     return "-" if value is None else shlex.join(map(str, value if isinstance(value, list) else [value]))
 
 

@@ -320,12 +320,34 @@ class CurrentVerdict(Coded):
     cause: str
 
 
+class ComparedRun(TypedDict):
+    """`phases`: seconds per step of the rank that waits least. `unknown`: what it has no record of."""
+
+    run: str
+    speed: SpeedOutput
+    phases: dict[str, float]
+    unknown: list[str]
+
+
+class Comparison(Coded):
+    """`runs`: this one and the other. `phase` explains most of the difference in their step times.
+
+    `differences`: for settings, code, libraries and nodes, the two values of each key that differs; "-" if absent.
+    """
+
+    reason: str
+    phase: str | None
+    runs: list[ComparedRun]
+    differences: dict[str, dict[str, list[str]]]
+
+
 class ExplainOutput(Summary):
     version: Literal[1]
     story: list[str]
     incidents: list[Incident]
     verdict: CurrentVerdict
     next: list[str]
+    comparison: Comparison | None
 
 
 class Judgement(Coded):

@@ -176,6 +176,11 @@ class RunView:
         """Ranks that are seen, without a command that has yet to start them."""
         return sum(not worker.stand_in for _, worker in self.observation.workers)
 
+    @property
+    def world_size(self) -> int:
+        """The ranks of the newest start, also after its end; 0 if unknown."""
+        return max(self.rank_count, self._training.world_size)
+
     @cached_property
     def reports_progress(self) -> bool:
         """False for a custom script that is past its start and has never reported a step."""
@@ -194,8 +199,7 @@ class RunView:
         """The evidence, the next thing to try, and what was not measured. Empty while the speed is unknown."""
         if (speed := self.speed) is None:
             return "", "", ""
-        missing = unmeasured(speed, max(self.rank_count, self._training.world_size))
-        return evidence(speed, speed.limit), advice(speed, speed.limit), missing
+        return evidence(speed, speed.limit), advice(speed, speed.limit), unmeasured(speed, self.world_size)
 
     @property
     def tokens_per_s(self) -> float | None:

@@ -22,6 +22,7 @@ from supervisor.view.incidents import incidents
 from supervisor.view.outputs import (
     Alerts,
     Attempt,
+    Comparison,
     ExplainOutput,
     Generation,
     NewestCheckpoint,
@@ -154,7 +155,9 @@ def status_output(view: RunView) -> StatusOutput:
     }
 
 
-def explain_output(view: RunView, story: list[str], actions: Sequence[Action]) -> ExplainOutput:
+def explain_output(
+    view: RunView, story: list[str], actions: Sequence[Action], comparison: Comparison | None = None
+) -> ExplainOutput:
     """One run with its timeline and the actions that a supervisor would take."""
     return {
         "version": 1,
@@ -163,6 +166,7 @@ def explain_output(view: RunView, story: list[str], actions: Sequence[Action]) -
         "incidents": incidents(view),
         "verdict": {"kind": view.verdict.kind, "reason": view.verdict.reason, "cause": view.verdict.cause},
         "next": described(view, actions, "en"),
+        "comparison": comparison,
     }
 
 

@@ -90,6 +90,9 @@ def recommendation(view: RunView, ciuic: str, options: str = "") -> str:
 
 def no_action(view: RunView) -> str:
     """In place of a recommendation."""
+    slow = view.trouble == VerdictKind.SLOW or (view.speed and view.speed.limit.slow)
+    if slow and view.state is RunState.RUNNING and not view.needs_attention:
+        return view.speed_words[1] or label("fix", Cause.SLOW)
     return Message("view.see_conditions" if view.needs_attention else "view.nothing")
 
 

@@ -2,6 +2,7 @@
 
 import shlex
 import time
+from typing import Annotated
 
 import typer
 
@@ -10,6 +11,7 @@ from supervisor.cli._common import (
     Json,
     NameOrNewest,
     Where,
+    fail,
     out,
     own_supervisor_advice,
     patience,
@@ -20,32 +22,48 @@ from supervisor.cli._common import (
     view_for,
 )
 
+Other = Annotated[
+    str | None,
+    typer.Option(metavar="OTHER", help="Show what differs from this run in speed, settings, code and nodes."),
+]
 _SENTENCE_BYTES = 4000
 
 
-def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, lang: Lang = "") -> None:
+def explain(
+    run: NameOrNewest = "", root: Where = None, as_json: Json = False, lang: Lang = "", compare: Other = None
+) -> None:
     """Show what happened to a run, why, and what comes next."""
     from contract.language import language
-    from contract.messages import localize, text
+    from contract.messages import Message, localize, text
     from supervisor.adapters._runs import root_of
+    from supervisor.cli.comparison import show_comparison
     from supervisor.cli.tables import condition_lines, progress_line
     from supervisor.core.messages.truncate import one_line
     from supervisor.core.model.actions import Wait
+    from supervisor.view.comparison import comparison_of
     from supervisor.view.effective_state import coming
     from supervisor.view.labels import command_name
     from supervisor.view.outputs import rendered
-    from supervisor.view.status import explain_output, run_row
+    from supervisor.view.speed import speed_lines
+    from supervisor.view.status import explain_output, run_row, speed_output
     from supervisor.view.summary import next_line, no_action, recommendation, situation
     from supervisor.view.timeline import story
 
     now, slurm, lang = time.time(), patience(), language(lang)
+    if compare == "":  # an unset variable must not select the newest run
+        fail("ciuic", ValueError(Message("compare.no_other")))
     reading = read(root, run, now, slurm)
+    other = read(root, compare, now, slurm) if compare else None
     tell_silence(slurm, lang)
     root = reading.run.path.parent  # the run may have been named by its directory
     view, actions = view_for(reading, now), coming(reading, now)
     events = (*reading.events, *view.unrecorded)
+    compared = other and comparison_of([reading, other], [view, view_for(other, now)])
     if as_json:
-        out(explain_output(view, story(events, "en"), actions))
+        out(explain_output(view, story(events, "en"), actions, compared))
+        return
+    if compared:
+        show_comparison(compared, lang)
         return
     facts = rendered(run_row(view), lambda message: view.translate(message, lang))
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
@@ -57,6 +75,7 @@ def explain(run: NameOrNewest = "", root: Where = None, as_json: Json = False, l
     for line in (
         *story(events, lang),
         progress_line(facts, lang),
+        *(localize(line, lang) for line in speed_lines(speed_output(view)) if line != what),
         *(line.plain for line in condition_lines(facts, localize(what, lang))),
         text("view.now", lang, text=one_line(situation(view, lang), _SENTENCE_BYTES)),
         text("view.next", lang, text=what),
