@@ -29,7 +29,12 @@ def test_a_slow_run_is_compared_and_is_no_hang_until_it_stalls(harness):
     assert found["phase"] == "data"
     assert found["reason"].endswith("is in data (rank 1).")
     differences = {kind: list(keys) for kind, keys in found["differences"].items()}
-    assert differences == {"settings": ["job.command"], "code": ["train.py"], "libraries": [], "nodes": []}
+    assert differences == {
+        "settings": ["job.command"],
+        "code": ["gate.py", "train.py"],
+        "libraries": [],
+        "nodes": [],
+    }
     assert "training goes on" in harness.ciuic("dump", slow.id, "--lang=en").stdout.splitlines()[2]
 
     gate = harness.gate(0, rank=1)
