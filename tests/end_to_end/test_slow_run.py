@@ -8,6 +8,7 @@ import pytest
 from tests.supervisor.schemas import check
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+STALLS = ("monitor.hang_floor_s=20", "monitor.hang_grace_s=600")  # reported soon, and not restarted
 BEFORE_COLLECTIVE = '    time.sleep(fault("other"))\n    if step'
 
 
@@ -21,7 +22,7 @@ def test_a_slow_run_is_compared_and_is_no_hang_until_it_stalls(harness):
     program = harness.project / "train.py"
     gated = f'    __import__("gate").reach(0)\n{BEFORE_COLLECTIVE}'
     program.write_text(source := program.read_text().replace(BEFORE_COLLECTIVE, gated))
-    slow = harness.run(*TORCHRUN, "train.py", "plain", "data=0.3@1", "steps=100000")
+    slow = harness.run(*TORCHRUN, "train.py", "plain", "data=0.3@1", "steps=100000", settings=STALLS)
     slow.wait(lambda: slow.status()["speed"]["slow_ranks"] == [1], "the slow rank")
 
     printed = harness.ciuic("explain", slow.id, "--compare", fast.id, "--json").stdout
