@@ -71,7 +71,12 @@ def from_a_signal(error: BaseException) -> bool:
 
 def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call the function. Its first error is noted and turns the feature off; the result is then None."""
-    if feature in _failed or outlives_run():
+    return None if outlives_run() else guarded(feature, function, *arguments)
+
+
+def guarded(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    """`attempt` without its system call, for frequent work that does no harm after the run."""
+    if feature in _failed:
         return None
     try:
         return function(*arguments)

@@ -254,7 +254,7 @@ def _accumulate(
         clock.mark()
         batch = on_host.to(device, non_blocking=True)
         packed = batch if isinstance(batch, Packed) else None
-        stopwatch.count(batch.inputs if isinstance(batch, Packed) else batch[:, 1:])
+        stopwatch.count(stopwatch.sizes(batch.inputs if isinstance(batch, Packed) else batch[:, 1:]))
         with routers.watching(packed), instruments.indexers.watching():
             loss = summed_loss(engine, batch)
         balance, ahead = routers.balance_loss(len(batch)), take_ahead_loss(engine.module)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook._log import attempt
+from ciuic_hook._log import guarded
 from ciuic_hook._runtime.stopwatch import FEATURE, stopwatch
 
 LOGGER = "torch.distributed.c10d_logger"
@@ -27,11 +27,11 @@ def waiting(function: Callable[..., Any]) -> Callable[..., Any]:
     def collective(*args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or stopwatch.marks is None:
             return function(*args, **kwargs)
-        before = attempt(FEATURE, stopwatch.begin_wait, bool(kwargs.get("async_op")))
+        before = guarded(FEATURE, stopwatch.begin_wait, bool(kwargs.get("async_op")))
         try:
             return function(*args, **kwargs)
         finally:
             if before is not None:
-                attempt(FEATURE, stopwatch.switch, before)
+                guarded(FEATURE, stopwatch.switch, before)
 
     return collective

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from time import perf_counter
 from typing import Any
 
-from ciuic_hook._log import attempt
+from ciuic_hook._log import guarded
 from ciuic_hook._runtime.batches import Record, named_tensors
 from ciuic_hook._runtime.readback import capturing
 
@@ -30,10 +30,10 @@ SAVE, EVALUATE = "save", "evaluate"
 COMPUTE, APART = (FORWARD, BACKWARD, OPTIMIZER), (SAVE, EVALUATE)
 PHASES = (DATA, *COMPUTE, WAIT, OTHER, *APART)
 _WARM_UP = 2  # steps that compile, allocate and rebuild buckets
-_FIRST = 12  # steps that are all timed
-_SAMPLE_S = 0.25  # of training for each timed step
+_FIRST = 48  # steps that are all timed
+_SAMPLE_S = 0.5  # of training for each timed step
 _GOLDEN = 0.6180339887498949  # its multiples fall evenly on every period that a program may have
-_WRITE_S = 0.5
+_WRITE_S = 1.0
 _MOST_MARKS = 16384
 
 
@@ -65,7 +65,7 @@ class Stopwatch:
         self._stream: Any = None
         self._since = self._stepped_at = self._written_at = self._step_s = 0.0
         self._totals: dict[str, float] = defaultdict(float)
-        self._complete: dict[str, float] = {}  # the totals at the end of the last step
+        self._apart = dict.fromkeys(APART, 0.0)  # in this step; what follows the last one does not count
         self._counts: dict[str, float] = defaultdict(float)
         self._unread: deque[tuple[list[tuple[Span, Any]], dict[str, float]]] = deque(maxlen=64)
 
@@ -83,9 +83,10 @@ class Stopwatch:
     def switch(self, span: Span) -> Span:
         before, now = self.span, perf_counter()
         if before.phase in APART:
-            self._totals[before.phase] += now - self._since
+            self._apart[before.phase] += now - self._since
         self.span, self._since = span, now
-        self._mark(now)
+        if self.marks is not None:
+            self._mark(self.marks, now)
         if self.listener is not None and span.phase != WAIT:
             self.listener(span)
         return before
@@ -101,15 +102,17 @@ class Stopwatch:
             return None
         return self.enter(WAIT)
 
-    def count(self, batch: Any) -> None:
-        """Add a batch to a timed step. Its tokens are `input_ids`, or else a first matrix of integers."""
+    def sizes(self, batch: Any) -> dict[str, int]:
+        """Empty in a step that is not timed. A batch's tokens are `input_ids`, or else a first matrix of integers."""
         if self.marks is None or not (found := named_tensors(batch)):
-            return
+            return {}
         name, first = next((item for item in found if item[0] == "input_ids"), found[0])
-        tokens = name == "input_ids" or (first.dim() == 2 and not first.is_floating_point())
-        self._counts["samples"] += len(first)
-        self._counts["tokens"] += first.numel() * tokens
-        self._counts["size"] += sum(item.numel() for _, item in found)
+        tokens = first.numel() * (name == "input_ids" or (first.dim() == 2 and not first.is_floating_point()))
+        return {"samples": len(first), "tokens": tokens, "size": sum(item.numel() for _, item in found)}
+
+    def count(self, sizes: dict[str, int]) -> None:
+        for name, value in sizes.items():
+            self._counts[name] += value
 
     def stepped(self) -> None:
         """A step is complete."""
@@ -117,7 +120,10 @@ class Stopwatch:
         now, seconds, self.steps = self._since, self._since - self._stepped_at, self.steps + 1
         if self.marks is not None:
             self._unread.append((self.marks, self._counts))
-        self.marks, self._counts, self._stepped_at = None, defaultdict(float), now
+        self.marks, self._stepped_at = None, now
+        for phase in APART:
+            self._totals[phase] += self._apart[phase]
+            self._apart[phase] = 0.0
         if self.steps <= _WARM_UP:
             self._totals.clear()
             self._unread.clear()
@@ -127,31 +133,28 @@ class Stopwatch:
             self._totals["steps"] += 1
             self._totals["elapsed"] += seconds
             self._read()
-        self._complete = self._totals.copy()
         if self.steps < _FIRST or self.steps * _GOLDEN % 1 < self._step_s / _SAMPLE_S:
             cuda = sys.modules["torch"].cuda
             self._stream = None if self.device is None else cuda.current_stream(self.device)
-            self.marks = []
-            self._mark(now)
+            self.marks, self._counts = [], defaultdict(float)
+            self._mark(self.marks, now)
         if now - self._written_at > _WRITE_S:
             self.write()
 
     def write(self) -> None:
         self._written_at = perf_counter()
-        if self._record is not None and self._complete:
-            self._record.write(**self._complete, **self.facts)
+        if self._record is not None and self._totals:
+            self._record.write(**self._totals, **self.facts)
 
-    def _mark(self, now: float) -> None:
-        if self.marks is None:
-            return
+    def _mark(self, marks: list[tuple[Span, Any]], now: float) -> None:
         stamp: Any = now
-        if len(self.marks) > _MOST_MARKS or (self._stream is not None and capturing()):
+        if len(marks) > _MOST_MARKS or (self._stream is not None and capturing()):
             self.marks = None
             return
         if self._stream is not None:
             stamp = sys.modules["torch"].cuda.Event(enable_timing=True)
             stamp.record(self._stream)
-        self.marks.append((self.span, stamp))
+        marks.append((self.span, stamp))
 
     def _read(self) -> None:
         """Add the timed steps that the device has finished to the totals."""
@@ -178,9 +181,9 @@ os.register_at_fork(after_in_child=lambda: Stopwatch.__init__(stopwatch))
 @contextlib.contextmanager
 def saving() -> Iterator[None]:
     counts = threading.get_ident() == stopwatch.thread and stopwatch.span.phase != SAVE
-    before = attempt(FEATURE, stopwatch.enter, SAVE) if counts else None
+    before = guarded(FEATURE, stopwatch.enter, SAVE) if counts else None
     try:
         yield
     finally:
         if before is not None:
-            attempt(FEATURE, stopwatch.switch, before)
+            guarded(FEATURE, stopwatch.switch, before)

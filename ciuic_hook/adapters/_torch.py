@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook._log import attempt, note
+from ciuic_hook._log import attempt, guarded, note
 from ciuic_hook._runtime import activity, batches, workers
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
@@ -104,15 +104,13 @@ def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args
 
 
 def _next_batch(original: Callable[..., Any], iterator: Any, /) -> Any:
-    with phases.reading(iterator, getattr(iterator, "_dataset", None)) as batch:
-        batch.append(batches.next_batch(original, iterator))
+    batch = phases.read(iterator, getattr(iterator, "_dataset", None), batches.next_batch, original, iterator)
     activity.tick()
-    return batch[0]
+    return batch
 
 
 def _start_workers(original: Callable[..., None], iterator: Any, /, loader: Any) -> None:
-    with phases.reading(iterator, loader.dataset):
-        workers.construct(original, iterator, loader)
+    phases.read(iterator, loader.dataset, workers.construct, original, iterator, loader)
 
 
 def _after_optimizer_step(optimizer: Any, *_: object) -> None:
@@ -126,7 +124,7 @@ def _after_optimizer_step(optimizer: Any, *_: object) -> None:
         if (followed := batches.Batches.active) is not None:
             attempt(batches.FEATURE, followed.updated)
         if inside.isdisjoint(("engine", "backward")):
-            attempt(_TIMING, phases.tracker.updated, optimizer)
+            guarded(_TIMING, phases.tracker.updated, optimizer)
 
 
 def _begin_count(optimizer: Any) -> bool:
@@ -144,12 +142,12 @@ def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> No
     loss = args[0] if args else kwargs.get("tensors")
     loss = loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss
     inside.add("backward")
-    hook = attempt(_TIMING, phases.tracker.backward, loss)
+    hook = guarded(_TIMING, phases.tracker.backward, loss)
     try:
         original(*args, **kwargs)
     finally:
         inside.discard("backward")
-        attempt(_TIMING, phases.tracker.backward_done, hook)
+        guarded(_TIMING, phases.tracker.backward_done, hook)
     watch.run(watch.backward, loss)
     attempt(_loss.FEATURE, _loss.note, loss)
     attempt(counting.FEATURE, steps.backward, loss)

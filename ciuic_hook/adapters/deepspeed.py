@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook._log import attempt
+from ciuic_hook._log import attempt, guarded
 from ciuic_hook._programs import OBSERVED
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.stopwatch import FEATURE as _TIMING
@@ -120,7 +120,7 @@ def _update(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: 
         inside.discard("engine")
     watch.run(_updated, engine)
     _observed.tell(ENGINE, Observer.stepped, None)
-    attempt(_TIMING, phases.tracker.updated, engine)
+    guarded(_TIMING, phases.tracker.updated, engine)
     return result
 
 

@@ -7,16 +7,15 @@ with the model still in that mode, it was a teacher's or a reference model's for
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook import _point_to_point, startup
-from ciuic_hook._log import attempt
+from ciuic_hook._log import guarded
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.collectives import waiting
 from ciuic_hook._runtime.flops import flop_facts
@@ -48,13 +47,14 @@ class Phases:
         self._evaluated: Callable[[], Any] = type(None)
         self._model: Callable[[], Any] = type(None)
         self._passed_over = 0
+        self._passes = self._most_passes = 0  # backward passes in a step
         self._pending = self._distributed = False
         self._datasets: set[int] = set()  # the ids of those that it trains on
-        self._inputs: Any = None
+        self._inputs: dict[str, int] = {}  # the sizes of the last call's arguments, for lack of a loader
 
     def fetching(self, iterator: Any, dataset: int) -> Span | None:
         """Returns the span to go on with, if it reads for the training."""
-        attempt(profiles.FEATURE, profiles.profiler.check)
+        profiles.profiler.check()
         phase = stopwatch.span.phase
         if not _trains_here() or phase in (DATA, SAVE, BACKWARD):
             return None
@@ -72,14 +72,14 @@ class Phases:
         return before if phase == FORWARD else Span(OTHER)
 
     def fetched(self, following: Span, batch: Any) -> None:
-        stopwatch.count(batch)
-        self._await_forward(following)
+        stopwatch.count(stopwatch.sizes(batch))
+        self._enter(following)
 
     def forward(self, model: Any, inputs: Any) -> None:
-        attempt(profiles.FEATURE, profiles.profiler.check)
+        profiles.profiler.check()
         if stopwatch.span.phase == OTHER and _trains_here():
             self._begin_pass(FORWARD)
-            self._inputs = None if self._datasets else inputs
+            self._inputs = {} if self._datasets else stopwatch.sizes(inputs)
             if stopwatch.steps == 2:
                 self._model = weakref.ref(model)
 
@@ -99,19 +99,19 @@ class Phases:
     def marked(self, phase: str) -> None:
         """A framework's adapter, or the program itself, has reported this phase."""
         if _trains_here() and (phase == SAVE) != (stopwatch.span.phase == SAVE):
-            self._await_forward(Span(SAVE if phase == SAVE else OTHER))
+            self._enter(Span(SAVE if phase == SAVE else OTHER))
         if phase == EVALUATE:
             self.evaluates(None)
 
     def backward(self, loss: Any) -> Any:
         """Before the pass. Returns the handle of a hook, or None."""
-        self._pending = True
+        self._pending, self._passes = True, self._passes + 1
         if not _trains_here():
             return None
         if stopwatch.span.phase == OTHER or (stopwatch.span.phase == EVALUATE and not self._trains_again()):
             stopwatch.span.phase = FORWARD
         stopwatch.count(self._inputs)
-        self._inputs = None
+        self._inputs = {}
         if stopwatch.steps < 2 and getattr(loss, "is_cuda", False):
             stopwatch.device = loss.device
         elif stopwatch.steps < 2 and not getattr(loss, "is_cpu", True):
@@ -131,7 +131,7 @@ class Phases:
         if hook is not None:
             hook.remove()
         if _trains_here():
-            self._await_forward(Span(OTHER))
+            self._enter(Span(OTHER), forward_follows=self._passes < self._most_passes)
 
     def updated(self, optimizer: Any) -> None:
         pending, self._pending, leader = self._pending, False, self._leader()
@@ -145,24 +145,24 @@ class Phases:
                 self._datasets.clear()
                 stopwatch.start(rank.record.page)
         if pending and leader is optimizer and _trains_here():
-            self._passed_over = 0
+            self._passed_over, self._passes, self._most_passes = 0, 0, max(self._passes, self._most_passes)
             stopwatch.stepped()
-            attempt(profiles.FEATURE, profiles.profiler.stepped)
+            guarded(profiles.FEATURE, profiles.profiler.stepped)
             if stopwatch.steps == 3:
                 self._describe()
-            self._await_forward(None)
+            self._enter(stopwatch.span, forward_follows=not self._datasets)
         elif stopwatch.span.phase == OPTIMIZER:
-            self._await_forward(Span(OTHER))
+            self._enter(Span(OTHER))
 
     def _describe(self) -> None:
         stopwatch.facts["stage"] = _point_to_point.stage()
         if stopwatch.device is not None and (model := self._model()) is not None:
-            stopwatch.facts.update(attempt("MFU", flop_facts, model, stopwatch.device) or {})
+            stopwatch.facts.update(guarded("MFU", flop_facts, model, stopwatch.device) or {})
 
-    def _await_forward(self, span: Span | None) -> None:
-        if span is not None:
+    def _enter(self, span: Span, *, forward_follows: bool = True) -> None:
+        if span is not stopwatch.span:
             stopwatch.switch(span)
-        if (stopwatch.marks is not None or stopwatch.listener) and stopwatch.span.phase == OTHER:
+        if forward_follows and (stopwatch.marks is not None or stopwatch.listener) and span.phase == OTHER:
             activity.await_forward()
 
     def _trains_again(self) -> bool:
@@ -176,7 +176,7 @@ def _trains_here() -> bool:
 def _mark_end_of_graph(_gradients: Any) -> None:
     """Autograd runs its final callbacks in order. Those of DDP and FSDP come later, and wait for the other ranks."""
     engine = sys.modules["torch"].autograd.Variable._execution_engine  # noqa: SLF001
-    attempt(FEATURE, engine.queue_callback, lambda: attempt(FEATURE, stopwatch.enter, WAIT))
+    guarded(FEATURE, engine.queue_callback, lambda: guarded(FEATURE, stopwatch.enter, WAIT))
 
 
 tracker = Phases()
@@ -184,7 +184,7 @@ os.register_at_fork(after_in_child=lambda: Phases.__init__(tracker))
 
 
 def instrument(torch: Any) -> None:
-    activity.on_forward = lambda model, inputs: attempt(FEATURE, tracker.forward, model, inputs)
+    activity.on_forward = lambda model, inputs: guarded(FEATURE, tracker.forward, model, inputs)
     if torch.__version__ >= "2.3":
         parallel, name = torch.nn.parallel.DistributedDataParallel, "_distributed_broadcast_coalesced"
         setattr(parallel, name, waiting(getattr(parallel, name)))
@@ -193,23 +193,21 @@ def instrument(torch: Any) -> None:
 
 def marked(phase: str) -> None:
     if phase in APART or stopwatch.span.phase == SAVE:
-        attempt(FEATURE, tracker.marked, phase)
+        guarded(FEATURE, tracker.marked, phase)
     if phase == "exit":
-        attempt(profiles.FEATURE, profiles.profiler.end)
+        guarded(profiles.FEATURE, profiles.profiler.end)
 
 
 def evaluate(original: Callable[..., Any], model: Any, /) -> Any:
-    attempt(FEATURE, tracker.evaluates, model)
+    guarded(FEATURE, tracker.evaluates, model)
     return original(model)
 
 
-@contextlib.contextmanager
-def reading(iterator: Any, dataset: Any) -> Iterator[list[Any]]:
-    """Count the time in a DataLoader's iterator as data. The batch is to be appended to the list."""
-    following = attempt(FEATURE, tracker.fetching, iterator, id(dataset))
-    batch: list[Any] = []
+def read(iterator: Any, dataset: Any, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Count a call of a DataLoader's iterator as data."""
+    following, batch = guarded(FEATURE, tracker.fetching, iterator, id(dataset)), None
     try:
-        yield batch
+        return (batch := function(*arguments))
     finally:
         if following is not None:
-            attempt(FEATURE, tracker.fetched, following, batch)
+            guarded(FEATURE, tracker.fetched, following, batch)

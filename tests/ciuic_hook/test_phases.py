@@ -74,18 +74,24 @@ LOOPS = {
         {"save": 3},
     ),
     "evaluation": (
-        f"for n, values in enumerate(loader()):\n  {STEP}\n  if n % 10 == 5:\n"
-        "    model.eval(); [model(it) for it in loader(10)]; model.train()",
+        (
+            f"for n, values in enumerate(loader()):\n  {STEP}\n  if n % 10 == 5:\n"
+            "    model.eval(); [model(it) for it in loader(10)]; model.train()"
+        ),
         {"evaluate": 3},
     ),
     "evaluation without eval()": (
-        f"for n, values in enumerate(loader()):\n  {STEP}\n  with torch.no_grad():\n"
-        "    n % 10 == 5 and [model(it) for it in loader(10)]",
+        (
+            f"for n, values in enumerate(loader()):\n  {STEP}\n  with torch.no_grad():\n"
+            "    n % 10 == 5 and [model(it) for it in loader(10)]"
+        ),
         {"evaluate": 3},
     ),
     "another thread's loader": (
-        "read = lambda: (model.eval(), list(DataLoader(range(3))), model.train())\nfor _ in range(42):\n"
-        f"  values = batch(); (thread := threading.Thread(target=read)).start(); thread.join(); {STEP}",
+        (
+            "read = lambda: (model.eval(), list(DataLoader(range(3))), model.train())\nfor _ in range(42):\n"
+            f"  values = batch(); (thread := threading.Thread(target=read)).start(); thread.join(); {STEP}"
+        ),
         {},
     ),
 }
@@ -127,7 +133,7 @@ for n, values in enumerate(loader(4002)):
 """
     assert job.python(SETUP + script).returncode == 0
     spent, details = times_of(job.records()[0].page)
-    assert details.timed < 400
+    assert details.timed < 450
     assert (spent["other"], details.step_s) == pytest.approx((2, 9.5), rel=0.1)
 
 

@@ -200,7 +200,9 @@ def _explained(late_s: float, slow: tuple[RankSpeed, ...], ranks: Sequence[RankS
     usual = {phase: median_low(item.spent.get(phase, 0.0) for item in others) for phase in _ORDER}
     excess = {phase: max(0.0, first.spent.get(phase, 0.0) - usual[phase]) for phase in _ORDER}
     cause = max(("compute", "data", "other"), key=lambda name: total(excess, GROUPS[name]))
-    longer_in = tuple(phase for phase in GROUPS[cause] if excess[phase])  # the others may include unseen waits
+    longer_in = tuple(
+        phase for phase in GROUPS[cause] if excess[phase]
+    )  # the others may include unseen waits
     own_s, usual_s = total(first.spent, longer_in), total(usual, longer_in)
     size = median_low(item.details.size for item in others)
     ratio = first.details.size / size if size else 1.0
