@@ -24,7 +24,7 @@ class CurveReader:
         self._reader: RowReader | None = None
         self._seen: CurveLook | None = None
         self._first = True
-        self._timed = Details()
+        self._has_rows, self._timed = False, Details()
 
     def look(
         self, at: tuple[int, int], config: RunConfig, workers: Iterable[WorkerBeat] = ()
@@ -39,7 +39,8 @@ class CurveReader:
             writers.append(at)
         grown = sum(self._read(writer) for writer in writers if writer != (0, 0))
         self._first = False
-        if grown or self._add_timed(at, workers):
+        self._has_rows |= grown > 0
+        if grown or (not self._has_rows and self._add_timed(at, workers)):
             self._seen = self._curve.look(
                 slow_s=config.monitor.slow_s,
                 sigma=config.monitor.spike_sigma,

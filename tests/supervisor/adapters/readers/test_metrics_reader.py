@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from contract.protocol.control import Control, write_control
-from contract.protocol.heartbeat import Beat
-from contract.states import AgentPhase, ControlPhase, JobState, VerdictKind
+from contract.protocol.heartbeat import Beat, WorkerBeat
+from contract.protocol.speed import Details
+from contract.states import AgentPhase, ControlPhase, JobState, Source, VerdictKind
 from supervisor.adapters.lag import BeatLag, is_network
 from supervisor.adapters.readers.metrics_reader import CurveReader
 from supervisor.adapters.readers.rundir import Observer
@@ -203,3 +204,22 @@ def test_a_network_file_system_is_granted_a_minute_only_until_it_shows_beats_pro
     for second in range(0, 40, period_s):
         lag.moved("n0", float(second))
     assert lag.seconds(1.0, 40.0) == lag_s
+
+
+def timed(steps, total_s):
+    details = Details(steps=steps, total_s=total_s).packed()
+    return [WorkerBeat(rank=0, local_rank=0, pid=1, source=Source.ACTIVITY, details=details)]
+
+
+def test_a_loop_without_metrics_has_the_pace_of_its_heartbeat(run) -> None:
+    reader = CurveReader(run)
+    for second in range(1, 500):
+        seen = reader.look((1, 1), CONFIG, timed(10 * min(second, 200) + 2 * max(0, second - 200), second))
+    assert (seen.pace.usual_s, seen.pace.recent_s, seen.step) == (0.1, 0.5, -1)
+
+
+def test_a_rank_without_steps_does_not_disturb_the_metrics_that_another_one_logs(run) -> None:
+    reader = CurveReader(run)
+    add(run.metrics_of(1, 1), b"".join(map(line, range(1, 100))))
+    seen = [reader.look((1, 1), CONFIG, timed(second, second)) for second in range(1, 5)]
+    assert [(item.step, item.numbers.loss_usual) for item in seen] == [(99, 2.0)] * 4
