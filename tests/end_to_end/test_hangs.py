@@ -18,6 +18,7 @@ SETTINGS = (
 )
 
 
+@pytest.mark.alone  # the evidence has three seconds, in which its collector must also start
 def test_a_sleeping_loader_and_a_missing_all_reduce_are_told_apart(harness, train) -> None:
     run = train(*SETTINGS, patch="disagreeing")
     harness.supervise()

@@ -196,7 +196,7 @@ def _stuck(item: Finding, workers: Sequence[WorkerEvidence], call: str) -> str:
 
 def _no_flight(workers: Sequence[WorkerEvidence]) -> str:
     """Why the recorders add nothing."""
-    if any(worker.collectives for worker in workers):
+    reason = next((worker.flight for worker in workers if worker.flight and not worker.collectives), "")
+    if not reason and any(worker.collectives for worker in workers):
         return Message("evidence.none_pending")
-    reason = next((worker.flight for worker in workers if worker.flight), "")
     return reason and Message("evidence.no_recorder", reason=reason)

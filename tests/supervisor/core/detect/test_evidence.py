@@ -299,6 +299,12 @@ def test_a_network_is_suspected_where_all_stand_in_the_same_collective() -> None
     assert "可能是网络或设备" in found["zh"]
 
 
+def test_nothing_is_said_to_be_pending_or_not_while_a_recorder_has_not_answered() -> None:
+    done = Collective(group="0:default_pg", ranks=(0, 1), seq=1, name="all_reduce", sizes="1→1", done=True)
+    found = digest([kept(worker(0, flight="no answer"), worker(1, READ, collectives=(done,)))])
+    assert found["en"].endswith("no flight recorder: no answer")
+
+
 def test_the_second_line_names_the_collective_and_a_sick_device() -> None:
     gpus = (
         {"index": 0, "ecc_uncorrected": 0, "remapped": {"failed": 0, "pending": 0}, "slowdown": []},
