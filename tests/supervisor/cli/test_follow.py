@@ -89,7 +89,10 @@ def test_a_fault_a_pause_and_a_resume(harness):
         shell.ctrl_c()
         assert shell.exit_code() == 130
         lost = shell.expect(r"recovered at step .*; ([\d.]+) s lost")[1]
-        shell.expect(rf"{run.id}: paused.*\n.*faults: 1   time lost: {lost} s\n.*Next: .*resume \S+ --follow")
+        speed = r"(.*speed: .*\n(.*\n){2,3})?"  # once enough steps are timed
+        shell.expect(
+            rf"{run.id}: paused.*\n.*faults: 1   time lost: {lost} s\n{speed}.*Next: .*resume \S+ --follow"
+        )
     stopped = run.history()
     assert stopped.state is RunState.PAUSED
     assert not run.alive()

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 
 from contract.journaling import _events as ev
+from contract.journaling.history import History
 from contract.layout import Root, RunDir
 from contract.protocol.profile import RankProfile, Timing
 from supervisor.cli.log_merge import NoSuchLogError, Wanted, follow, merged
@@ -20,6 +21,9 @@ from supervisor.cli.run_list import runs_view, short_names, show_runs
 from supervisor.cli.sparkline import read_trend, sparkline
 from supervisor.cli.tables import run_view, show_run
 from supervisor.core.policy.commands.profiles import sentence
+from supervisor.view.run_view import build_view
+from supervisor.view.snapshot import RunSeen
+from supervisor.view.status import speed_output
 from supervisor.view.timeline import story
 from tests.supervisor.conftest import bare_run
 from tests.supervisor.schemas import check
@@ -184,6 +188,7 @@ def facts_of(**changes) -> dict:
         "copies": [],
         "attempts": [],
         "ranks": [],
+        "speed": speed_output(build_view(RunSeen(run="r-1", history=History()))),
         "alerts": {"sent": 0, "pending": 0, "failed": 0},
         **changes,
     }
