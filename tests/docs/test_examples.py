@@ -1,5 +1,6 @@
 """The manual's commands and Python examples that need no running job, on a stored run."""
 
+import re
 import shlex
 import shutil
 
@@ -14,7 +15,7 @@ RUN = "up-20261201t032014-df00"
 
 def succeeds(line, capsys):
     with pytest.raises(SystemExit) as ended:
-        command_line().main(shlex.split(line.replace("RUN", RUN), comments=True)[1:], "ciuic")
+        command_line().main(shlex.split(re.sub("RUN|today|yesterday", RUN, line), comments=True)[1:], "ciuic")
     output = capsys.readouterr()
     assert not ended.value.code, (line, output)
     assert output.out, line

@@ -125,7 +125,7 @@ def test_thirty_two_workers_fit_and_too_long_notes_give_way() -> None:
     assert found is not None
     assert found.workers == workers or all(math.isnan(worker.loss) for worker in found.workers)
     assert found.notes == ("beat: shortened to fit",)
-    failing = (replace(workers[0], save_error="x文" * 500), *workers[1:])
+    failing = (replace(workers[0], save_error="x文" * 2000), *workers[1:])
     told = decode(encode(_beat(workers=failing)))
     assert told is not None
     assert told.workers[0].save_error.startswith("x?" * 20)
