@@ -105,6 +105,7 @@ def test_only_a_failure_that_follows_the_data_skips_it(harness, train, tmp_path:
     alerted(harness, verdict)
 
 
+@pytest.mark.alone  # its four nodes share one session, and so one share of the CPU
 @pytest.mark.parametrize(("stage", "begins"), cases([(1, 11), (2, 11), (3, 11), (2, 1)], default=[(2, 11)]))
 def test_a_node_with_wrong_results_is_replaced_and_its_steps_are_redone(
     harness, train, tmp_path: Path, stage, begins

@@ -4,10 +4,12 @@ import os
 import shlex
 import signal
 import sys
+import time
 
 import pytest
 
 from contract.journaling._events import GenerationWent, Judged
+from slurm.agent._custom.ranks.caught import _LATE_S
 from slurm.process_tree import read_process
 from slurm.sbatch._commands import has_fallback
 from tests.slurm.agent.launchers import PROGRAMS, exits_of
@@ -69,18 +71,24 @@ def test_a_caught_error_leaves_the_programs_own_result(ending, script):
     assert (found.stand_in, found.code) == (True, 0)
 
 
+@pytest.mark.parametrize("seen", [False, True], ids=["first rank unseen", "first rank seen"])
 @pytest.mark.parametrize(("rest", "code"), [(f"|| {CHILD} completes", 0), ("; echo done", 1)])
-def test_a_script_that_ends_between_two_looks_of_the_agent_has_the_same_result(start, tmp_path, rest, code):
+def test_a_script_that_ends_between_two_looks_of_the_agent_has_the_same_result(
+    start, tmp_path, rest, code, seen
+):
     (tmp_path / "catching_parent.py").write_text((PROGRAMS / "catching_parent.py").read_text())
-    script = f"echo $$ > shell; until [ -e go ]; do sleep 0.02; done; {CHILD} raises {rest}"
+    gate = "" if seen else "until [ -e go ]; do sleep 0.02; done;"
+    script = f"echo $$ > shell; {gate} {CHILD} raises {rest}"
     job = {"launch": "once", "ranks_per_node": 1, "workdir": str(tmp_path)}
     trial = start(config_of(command=["bash", "-c", script], job=job))
     shell = int(wait_for(lambda: (tmp_path / "shell").exists() and (tmp_path / "shell").read_text()))
-    wait_for(lambda: trial.worker(0))
+    trial.at_step(0, 3) if seen else wait_for(lambda: trial.worker(0))
     [agent] = [trial.beat(path.name).pid for path in trial.run.attempt(1).beats.iterdir()]
     os.kill(agent, signal.SIGSTOP)
     (tmp_path / "go").touch()
     wait_for(lambda: not ((found := read_process(shell)) and found.alive))
+    ended = time.monotonic()
+    wait_for(lambda: time.monotonic() - ended > _LATE_S)  # later than the agent usually looks
     os.kill(agent, signal.SIGCONT)
     assert exits_of(trial)[0].code == code
 

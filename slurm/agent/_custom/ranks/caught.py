@@ -1,5 +1,6 @@
 """Holds back a rank's failure while a parent may catch it."""
 
+import math
 import signal
 import time
 from collections.abc import Mapping, Sequence
@@ -94,10 +95,11 @@ class CaughtFailure:
         return self._exits if blocked or idle_s > self._monitor.silence_s else []
 
     def _follows(self, rank: Rank | None) -> bool:
-        """Whether it was started after the failure, which is noticed a moment late."""
+        """Whether it was started after the failure, which is noticed late: by any time if the agent was held up."""
         if rank is None or (self._rank and _order(rank) <= _order(self._rank)):
             return False
-        return time.monotonic() - rank.process.age_s > self._exits[0].ended_s - _LATE_S
+        failed_after = min(self._exits[0].ended_s - _LATE_S, self._rank.well_at if self._rank else math.inf)
+        return time.monotonic() - rank.process.age_s > failed_after
 
     def _is_peer(self, rank: Rank) -> bool:
         own, other = self._rank and self._rank.record, rank.record

@@ -78,7 +78,7 @@ class Parents:
                 batch = next(filter(None, map(read_process, commands)), None)
                 return (*found, Parent(process=batch)) if has_fallback(self.script, names) else tuple(found)
             above = program_of(process)
-            if above.python and not _launches(process, above, below):
+            if above.python and not _launches(process, above, below) and not _only_forks(above):
                 found.append(self._python(process, above))
             elif above.shell and has_fallback(_shell_text(above.arguments, f"/proc/{parent}"), names):
                 found.append(Parent(process=process))
@@ -150,6 +150,11 @@ def _read(path: Path | str) -> str:
             text = Path(path).read_text(encoding="utf-8", errors="replace")
             return "" if "\0" in text else text
     return ""
+
+
+def _only_forks(running: Program) -> bool:
+    """The fork server of multiprocessing: the program that has started it gets the exit codes."""
+    return any("from multiprocessing.forkserver import" in word for word in running.arguments)
 
 
 def _launches(process: Process, above: Program, below: Program) -> bool:

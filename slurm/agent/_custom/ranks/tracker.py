@@ -25,12 +25,13 @@ _REMEMBERED_S = 60.0
 
 @dataclass(kw_only=True)
 class Rank:
-    """`record` is None for a rank that was found without the hook. `gone_at`: when it was first missed."""
+    """`record` is None for a rank found without the hook. It ran until `well_at` at least, and was missed at `gone_at`."""
 
     worker: Watched
     process: Process
     world_size: int
     seen_at: float
+    well_at: float
     record: RankRecord | None = None
     has_launcher: bool = False
     launcher: Process | None = None  # a parent such as torchrun, which always outlives its ranks
@@ -132,6 +133,8 @@ class RankTracker:
                 rank.gone_at = now if rank.gone_at is None else rank.gone_at
                 if process is not None and (process.status or rank.record is None):
                     rank.code = os.waitstatus_to_exitcode(process.status)
+            elif rank.raised_at is None:
+                rank.well_at = now
         return news
 
     def endings(self, codes: Mapping[int, int], signalled: Collection[int]) -> list[Ending]:
@@ -212,6 +215,7 @@ class RankTracker:
             process=found.process,
             world_size=found.world_size,
             seen_at=now,
+            well_at=now - found.process.age_s,
             record=record,
             has_launcher=parent is not None and program_of(parent).python,
             launcher=replace(parent, name=program(parent.pid))
