@@ -49,6 +49,28 @@ def test_the_verdict_outlasts_the_run(harness, kind, fault):
 
 
 @pytest.mark.slow
+def test_zero_3_is_timed_and_ends_without_a_note_after_its_process_group_is_gone(harness):
+    harness.add("slow_loop.py")
+    run = harness.run(*command("deepspeed", "zero=3", "data=0.4@1", "steps=12"))
+    harness.supervise()
+    run.wait_for_end()
+    speed = run.status()["speed"]
+    assert (speed["limited_by"], speed["slow_ranks"]) == ("data", [1]), speed
+    assert " is off" not in run.log()
+
+
+@pytest.mark.slow
+def test_a_teachers_pass_is_no_evaluation_and_hides_no_wait_for_data(harness):
+    harness.add("slow_loop.py")
+    run = harness.run(*command("bare", "teacher=1", "data=0.4@1", "steps=12"))
+    harness.supervise()
+    run.wait_for_end()
+    speed = run.status()["speed"]
+    assert (speed["limited_by"], speed["slow_ranks"]) == ("data", [1]), speed
+    assert [it["phases"]["evaluate"] for it in speed["ranks"]] == [0, 0]
+
+
+@pytest.mark.slow
 def test_a_plain_loop_that_slows_down_twice_alerts_twice_with_rank_and_phase(harness):
     harness.add("slow_loop.py")
     run = harness.run(
