@@ -35,6 +35,7 @@ from typing import Any, NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks import runs
+from benchmarks.document import put
 from contract.config.sections.alerts import Alerts
 
 PROGRAM = str(Path(__file__).resolve().with_name("slow_program.py"))
@@ -56,7 +57,7 @@ ADDED_PERCENT = range(25, 151, 5)  # of a healthy step
 UNEVEN_PERCENT = range(20, 61, 5)  # each batch's length is uniform within this distance of the mean
 SLOWDOWNS = (5, 10, 15, 20, 30, 50)
 TRAINING_S, GIVE_UP_S = 6.0, 240.0
-HELD_S, WARM_UP = 0.1, 15
+HELD_S, WARM_UP = 0.1, 50  # ciuic times each of its first 48 steps
 T_95 = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # by degrees of freedom, from 1
 ADDRESSES = ("10.79.0.1", "10.79.0.2")
 PEER_PACKAGES = ("traceml-ai", "msgspec")  # the development environment has its other dependencies
@@ -356,6 +357,17 @@ def peer_version(folder: Path) -> str:
     return next(iter(metadata.distributions(name="traceml-ai", path=[str(folder)]))).version
 
 
+def publish(part: str, heading: str, lines: Sequence[str]) -> None:
+    """The table, without the list of misses."""
+    text = "\n".join([heading, "", *(line for line in lines if not line.startswith("- "))]).strip()
+    if part == "causes":
+        put("slow_causes", text, script="slow_runs")
+    elif part == "smallest":
+        put("slow_smallest", text, script="slow_runs")
+    else:
+        put("slow_overhead", text, script="slow_runs")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -374,6 +386,9 @@ def main() -> None:
         "--traceml", type=Path, metavar="DIR", help="install TraceML here, or use what is here"
     )
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each run's logs and full verdict here")
+    parser.add_argument(
+        "--no-write", action="store_true", help="leave docs/benchmarks.md as it is; so do --only and --case"
+    )
     options = parser.parse_args()
     if options.rounds < 2 or options.steps < 1:
         parser.error("the overhead needs two rounds and one step")
@@ -395,9 +410,12 @@ def main() -> None:
             "smallest": lambda: smallest(bench, tools, options.seed, options.slowdowns),
             "overhead": lambda: overhead(bench, tools, options.rounds, options.steps),
         }
-        print(f"Seed {options.seed}, {os.cpu_count()} cores{beside}.")
         for part in options.part or parts:
-            print("", *parts[part](), sep="\n", flush=True)
+            command = f"python -P benchmarks/slow_runs.py --part {part} --seed {options.seed}"
+            heading, lines = f"`{command}` on {os.cpu_count()} cores{beside}.", parts[part]()
+            print(heading, "", *lines, "", sep="\n", flush=True)
+            if not (options.no_write or options.only or options.case):
+                publish(part, heading, lines)
 
 
 if __name__ == "__main__":
