@@ -29,6 +29,12 @@ REPORT = (
 LAUNCHER = f"{PYTHON} {PROGRAMS / 'small_launcher.py'} 2 0"
 
 
+def outlast_a_look():
+    """The agent allows for this delay when it orders events."""
+    began = time.monotonic()
+    wait_for(lambda: time.monotonic() - began > _LATE_S)
+
+
 @pytest.fixture
 def ending(start, tmp_path):
     """The first exit record of a script, which goes on once the agent has seen its first rank."""
@@ -40,6 +46,7 @@ def ending(start, tmp_path):
         trial = start(config_of(command=["bash", "-c", script], job=job, monitor=monitor))
         if "catching" in script:
             trial.at_step(0, 3)
+            outlast_a_look()  # a real training fails long after its shell has started
         (tmp_path / "go").touch()
         return exits_of(trial)[0]
 
@@ -72,7 +79,9 @@ def test_a_caught_error_leaves_the_programs_own_result(ending, script):
 
 
 @pytest.mark.parametrize("seen", [False, True], ids=["first rank unseen", "first rank seen"])
-@pytest.mark.parametrize(("rest", "code"), [(f"|| {CHILD} completes", 0), ("; echo done", 1)])
+@pytest.mark.parametrize(
+    ("rest", "code"), [(f"|| {CHILD} completes", 0), (f"|| exec {CHILD} completes", 0), ("; echo done", 1)]
+)
 def test_a_script_that_ends_between_two_looks_of_the_agent_has_the_same_result(
     start, tmp_path, rest, code, seen
 ):
@@ -87,8 +96,7 @@ def test_a_script_that_ends_between_two_looks_of_the_agent_has_the_same_result(
     os.kill(agent, signal.SIGSTOP)
     (tmp_path / "go").touch()
     wait_for(lambda: not ((found := read_process(shell)) and found.alive))
-    ended = time.monotonic()
-    wait_for(lambda: time.monotonic() - ended > _LATE_S)  # later than the agent usually looks
+    outlast_a_look()
     os.kill(agent, signal.SIGCONT)
     assert exits_of(trial)[0].code == code
 

@@ -96,6 +96,8 @@ class CaughtFailure:
 
     def _follows(self, rank: Rank | None) -> bool:
         """Whether it was started after the failure, which is noticed late: by any time if the agent was held up."""
+        if rank and any(one.shell and one.pid == rank.process.pid for one in self._parents):
+            return True  # a shell becomes its last command, which then has the shell's start time
         if rank is None or (self._rank and _order(rank) <= _order(self._rank)):
             return False
         failed_after = min(self._exits[0].ended_s - _LATE_S, self._rank.well_at if self._rank else math.inf)

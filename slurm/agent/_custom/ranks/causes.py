@@ -59,9 +59,13 @@ def settle(
     return found
 
 
-def _cause_first(item: Ending) -> tuple[float, bool, bool]:
-    """Of endings that were noticed together, a kill precedes the errors of the ranks that lost their peer."""
-    return item.at, item.code in _TERMINATED, item.code not in {None, -signal.SIGKILL}
+def _cause_first(item: Ending) -> tuple[float, bool, bool, bool]:
+    """Of endings that were noticed together, a kill precedes the errors of the ranks that lost their peer.
+
+    A failure precedes a success, which may be its fallback.
+    """
+    killed = item.code in {None, -signal.SIGKILL}
+    return item.at, item.code in _TERMINATED, not killed, item.code == ExitCode.FINISHED
 
 
 def _code(item: Ending, *, saving: bool) -> int:

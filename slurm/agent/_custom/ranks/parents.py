@@ -36,6 +36,14 @@ class Parent:
     unchecked: bool = False
 
     @property
+    def shell(self) -> bool:
+        return self.status is None
+
+    @property
+    def pid(self) -> int | None:
+        return self.process.pid if self.process else None
+
+    @property
     def alive(self) -> bool:
         return self.process is None or bool((found := current(self.process)) and found.alive)
 

@@ -522,7 +522,7 @@ class ScriptWatch:
         if self.state.counts(event) and not (self.state.failed or item.ordered):
             expected = self._command_exit.may_be_expected(rank, found, self.peers, now)
             ranks = {*self.tracker.ranks, *self.tracker.past}  # Lightning's first rank starts the others
-            parents = [one for one in rank.parents if not (one.process and one.process.pid in ranks)]
+            parents = [one for one in rank.parents if one.shell or one.pid not in ranks]
             if not expected and self.state.judges_command and caught.hold(found, parents, rank):
                 expected = True
                 self.released += [rank.record.keeper] if rank.record and rank.record.keeper else []
