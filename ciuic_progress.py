@@ -105,7 +105,7 @@ VARIABLE = "CIUIC_PAGE"
 SIGTERM_DELAY_VARIABLE = "CIUIC_SIGTERM_DELAY_S"  # set in a job that Slurm may preempt with a grace time
 
 # Indices of 8-byte slots.
-_MAGIC, _PID, _RANK, _COUNTER, _STEP, _MICRO, _PHASE, _TOKENS, _LOSS, _MARKED = range(10)
+_MAGIC, _PID, _RANK, _COUNTER, _STEP, _MICRO, _PHASE, _TOKENS, _LOSS, _MARKED, _WAITED = range(11)
 _SPENT = 11  # one slot for each phase: nanoseconds spent in it so far
 _FLAGS = 23  # _HAS_LOSS and the capabilities; the last slot before the regions
 _LOSS_STEP = 63  # after _SAVING, where no release has written text
@@ -115,14 +115,15 @@ _SAVING = (192, 312)  # worker → agent: {"error":…}, what kept the newest sa
 _EXCEPTION = (512, 1536)  # worker → agent: {"type":…, "text":…}, and "start" if the text has lost it
 _ORDERS = (2048, 1024)  # agent → worker: {"hot":{…}, "orders":[…]}
 _DEVICE = (3072, 1024)  # agent → worker: figures of the GPU
-_REPORTED = tuple((phase.word, _SPENT + phase) for phase in Phase if phase.in_step)
+_REPORTED = (*((phase.word, _SPENT + phase) for phase in Phase if phase.in_step), ("wait", _WAITED))
 
 
 @dataclass(frozen=True)
 class PageReading:
     """One look at a page. `counter` moves with every mark; `loss` is NaN until one was reported (`has_loss`).
 
-    `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step.
+    `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step; `wait` is the part
+    that it stood in agreements waiting for other ranks, which the phases do not count.
     `save_error`: why the newest checkpoint could not be written, "" when it was, or none was due yet.
     `loss_step`: the step that `loss` belongs to; 0 if the program has not named it, -1 during a report.
     `marked_at`: the time of the last mark, on the worker's monotonic clock.
@@ -209,6 +210,11 @@ class WorkerPage:
         """What follows is a part of its own within the phase; without a name, the phase itself goes on."""
         if self.listener is not None:
             self.listener(name or Phase.of(self._ints[_PHASE]).word)
+
+    def waited(self, nanoseconds: int) -> None:
+        """So much of the current phase was spent waiting for other ranks: not this rank's work."""
+        self._ints[_WAITED] += nanoseconds
+        self._ints[_SPENT + self._ints[_PHASE]] -= nanoseconds
 
     def started(self) -> None:
         """The worker's first word: its pid."""
