@@ -1,6 +1,6 @@
 """The training program of slow_runs.py: `slow_program.py CASE`, where CASE is a JSON object.
 
-The model applies one layer `DEPTH` times, or sleeps or spins instead. A slow rank applies it more often to the same
+The model applies one layer `DEPTH` times, or sleeps instead. A slow rank applies it more often to the same
 batch. `size` is the time that a fault adds, as a part of a healthy step. Without CASE, it prints the length of the
 samples at which a step computes for `STEP_S` on this machine.
 """
@@ -22,6 +22,7 @@ CASE = json.loads(sys.argv[1]) if sys.argv[1:] else {"model": "compute", "length
 RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 STEP_S, STEPS = CASE["step_s"], CASE.get("steps")
 BATCH, WIDTH, WORDS, DEPTH = 8, 256, 32, 20
+ACTIVATIONS, SPIN_S = torch.zeros(2**21), 0.003
 EVERY = 10  # steps between saves or evaluations
 LENGTHS = random.Random(f"{CASE.get('seed')} {RANK}")
 
@@ -63,10 +64,12 @@ class SlowToSave:
 
 
 def hold(seconds):
+    """Sleeps, or else evicts the caches as real layers do. It then ends on time."""
+    end = time.perf_counter() + seconds
     if CASE["model"] == "sleep":
         time.sleep(seconds)
-        return
-    end = time.perf_counter() + seconds
+    while time.perf_counter() < end - SPIN_S:
+        ACTIVATIONS.add_(1)
     while time.perf_counter() < end:
         pass
 
@@ -100,6 +103,17 @@ class Model(nn.Module):
             seconds = STEP_S * work * input_ids.shape[1] / CASE["length"]
             values, labels = Hold.apply(self.layer(self.embed(input_ids[:, :1])), seconds), labels[:, :1]
         return {"loss": nn.functional.cross_entropy(self.head(values).flatten(0, 1), labels.flatten())}
+
+
+class Empty(nn.Module):
+    """For the overhead: real layers vary by more between two processes than a tool costs."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(()))
+
+    def forward(self, **_batch):
+        return {"loss": Hold.apply(self.weight, STEP_S)}
 
 
 def step_marker(model):
@@ -223,7 +237,7 @@ def calibrate(model):
 if __name__ == "__main__":
     torch.manual_seed(0)
     torch.set_num_threads(1)
-    network = Model()
+    network = Empty() if CASE["model"] == "empty" else Model()
     if "kind" in CASE:
         kinds = {"plain": plain, "Trainer": trainer, "Lightning": lightning, "DeepSpeed": deepspeed}
         kinds[CASE["kind"]](network, torch.optim.AdamW(network.parameters(), lr=1e-4))

@@ -4,7 +4,7 @@
 
 causes    Seeded cases with two ranks: a plain DDP loop, Trainer, Lightning and DeepSpeed, each with every fault.
 smallest  The smallest slowdown of one rank that is named, in the plain loop.
-overhead  The plain loop with passes that spin for 100 ms: alone and under each tool, in interleaved rounds.
+overhead  The plain loop with one weight and passes that last 100 ms: alone and under each tool, in interleaved rounds.
 
 The program is slow_program.py. Every run is in network namespaces of its own that have no route to the outside.
 A slow link is a shaped veth pair between two of them, with one launcher in each.
@@ -315,7 +315,7 @@ def mean_with_interval(values: Sequence[float], form: str) -> str:
 
 def per_step(bench: Bench, tool: str, ranks: int, steps: int) -> tuple[float, float]:
     """Rank 0's wall time, and the CPU time of its other threads. Means, because a tool may work in only some steps."""
-    folder = bench.train(tool, Case(model="spin", ranks=ranks), step_s=HELD_S, steps=WARM_UP + steps)
+    folder = bench.train(tool, Case(model="empty", ranks=ranks), step_s=HELD_S, steps=WARM_UP + steps)
     clocks = json.loads((folder / "clocks-0.json").read_text())
     wall_s, threads_s = (
         (last - first) / steps for first, last in zip(clocks[WARM_UP - 1], clocks[-1], strict=True)

@@ -75,7 +75,7 @@ def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def guarded(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
-    """`attempt` without its system call, for frequent work that does no harm after the run."""
+    """`attempt` without its system call, for frequent work in a wrapper, or work that does no harm after the run."""
     if feature in _failed:
         return None
     try:

@@ -12,7 +12,7 @@ from ciuic_hook._progress import report_on
 from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.readback import Readback, capturing, readable
+from ciuic_hook._runtime.readback import Readback, capturing, scalar
 from ciuic_hook.record import Source
 from ciuic_progress import Phase
 
@@ -70,10 +70,10 @@ class Training:
 
     def report_tensor(self, loss: Any, step: int, factor: float = 1.0) -> None:
         """Never waits for a device: a CUDA loss is copied asynchronously, and reported by a later call."""
-        tensor = readable(loss)
-        if tensor is not None and tensor.numel() == 1 and self._marks and not capturing():
+        tensor = scalar(loss)
+        if tensor is not None and self._marks and not capturing():
             self._losses.poll()
-            self._losses.add(tensor.reshape(()), lambda value: self.report(value * factor, step))
+            self._losses.add(tensor, lambda value: self.report(value * factor, step))
 
     def close(self) -> None:
         error = sys.exc_info()[1]

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook import exits, startup
-from ciuic_hook._log import attempt
+from ciuic_hook._log import attempt, guarded
 from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import uncaught
 from ciuic_hook.patching import is_compiling, wrap
@@ -44,7 +44,7 @@ def _tick() -> None:
 
 
 def tick() -> None:
-    attempt(_FEATURE, _tick)
+    guarded(_FEATURE, _tick)
 
 
 def optimizer_created() -> None:
@@ -54,7 +54,7 @@ def optimizer_created() -> None:
 
 
 def optimizer_stepped() -> None:
-    attempt(_FEATURE, _stepped)
+    guarded(_FEATURE, _stepped)
 
 
 def _stepped() -> None:

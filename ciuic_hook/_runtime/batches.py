@@ -18,7 +18,7 @@ from operator import index
 from typing import Any
 
 from ciuic_hook import startup
-from ciuic_hook._log import attempt
+from ciuic_hook._log import guarded
 
 FEATURE = "naming batches"
 SUFFIX = ".batch"  # after the path of the rank's progress record
@@ -185,20 +185,20 @@ class Batches:
 
 def next_index(original: Callable[..., Any], iterator: Any, /) -> Any:
     drawn = original(iterator)
-    other = Batches.active and attempt(FEATURE, Batches.active.drawn, iterator, drawn)
+    other = Batches.active and guarded(FEATURE, Batches.active.drawn, iterator, drawn)
     return drawn if other is None else other
 
 
 def next_batch(original: Callable[..., Any], iterator: Any, /) -> Any:
     if (active := Batches.active) is None:
         return original(iterator)
-    attempt(FEATURE, active.awaits, iterator)
+    guarded(FEATURE, active.awaits, iterator)
     try:
         batch = original(iterator)
     except StopIteration:
-        attempt(FEATURE, active.delivered, iterator, True)
+        guarded(FEATURE, active.delivered, iterator, True)
         raise
-    attempt(FEATURE, active.delivered, iterator, False)
+    guarded(FEATURE, active.delivered, iterator, False)
     return batch
 
 

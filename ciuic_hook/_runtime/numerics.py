@@ -17,9 +17,9 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from ciuic_hook import lineage, startup
-from ciuic_hook._log import attempt, exit_with_note, note
+from ciuic_hook._log import attempt, exit_with_note, guarded, note, outlives_run
 from ciuic_hook._progress import StopVote, default_store, step_on
-from ciuic_hook._runtime.readback import Readback, capturing, readable
+from ciuic_hook._runtime.readback import Readback, capturing, scalar
 from ciuic_hook._runtime.trials import Trials, no_restart_path
 from ciuic_hook._runtime.weights import Weights, is_sharded, step_counter
 from ciuic_hook.lineage import _origin
@@ -74,7 +74,11 @@ class Watch:
 
     def run(self, method: Callable[..., Any], *arguments: Any) -> Any:
         """An error turns the watch off, and the agent then goes by the program's output."""
-        return attempt(_FEATURE, self._run, method, arguments)
+        return None if outlives_run() else self.run_in_hook(method, *arguments)
+
+    def run_in_hook(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        """For a caller that has just asked `outlives_run`."""
+        return guarded(_FEATURE, self._run, method, arguments)
 
     def _run(self, method: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         if self.paused() or capturing() or not self._lock.acquire(blocking=False):
@@ -114,11 +118,10 @@ class Watch:
             self._follow_trial(*watched[-1])
 
     def backward(self, loss: Any) -> None:
-        tensor = readable(loss)
-        if tensor is not None and tensor.numel() == 1:
+        if (tensor := scalar(loss)) is not None:
             self._thread, self._changed, self._in_step = threading.get_ident(), True, True
             step = self._completed()
-            self._reads.add(tensor.reshape(()), partial(self._take_value, LOSS, step + 1))
+            self._reads.add(tensor, partial(self._take_value, LOSS, step + 1))
             self._check_if_due(step)
             if self._bad is not None and time.monotonic() - self._bad[2] > _SKIPPED_S:
                 self._reads.add(None, self._end_step)
@@ -127,8 +130,8 @@ class Watch:
         take = partial(self._take_value, NORM, self._completed() + 1)
         if isinstance(value, float):
             self._reads.add(None, lambda _: take(value))
-        elif (tensor := readable(value)) is not None and tensor.numel() == 1:
-            self._reads.add(tensor.reshape(()), take)
+        elif (tensor := scalar(value)) is not None:
+            self._reads.add(tensor, take)
 
     def updated(self, owner: Any) -> None:
         weights, step = self.add(owner), self._completed() + 1
@@ -252,8 +255,8 @@ class Watch:
         return rank is not None and rank.record.source in (Source.FRAMEWORK, Source.PROGRAM)
 
     def _completed(self) -> int:
-        rank = startup.current()
-        return step_on(rank.page) if rank and self._counts_steps() else self._updates
+        rank = self._counts_steps() and startup.current()
+        return step_on(rank.page) if rank else self._updates
 
     def _settle(self, seconds: float) -> None:
         if self._changed or self.broken or time.monotonic() >= self._check_at:

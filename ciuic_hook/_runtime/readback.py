@@ -25,6 +25,14 @@ def readable(value: Any) -> Any:
     return tensor if usable else None
 
 
+def scalar(value: Any) -> Any:
+    """A readable tensor with one element, without dimensions. Otherwise None."""
+    tensor = readable(value)
+    if tensor is None or tensor.numel() != 1:
+        return None
+    return tensor.reshape(()) if tensor.dim() else tensor
+
+
 def capturing() -> bool:
     """Whether a CUDA graph is being recorded, which forbids copies to the host and queries of events."""
     cuda = sys.modules["torch"].cuda

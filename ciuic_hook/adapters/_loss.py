@@ -12,7 +12,7 @@ from ciuic_hook._log import attempt
 from ciuic_hook._progress import step_on
 from ciuic_hook._runtime.loss_level import LossLevel
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.readback import Readback, capturing, readable
+from ciuic_hook._runtime.readback import Readback, capturing, scalar
 from ciuic_hook.resume._entries import BEFORE_JUMP, Entry, Kind, newest, trusted_saves, written_folders
 from ciuic_hook.resume._job import Job, current_job
 from ciuic_hook.resume._protection import damaged, size_of
@@ -25,7 +25,7 @@ _current: tuple[Training | None, _Jumps | None] = (None, None)
 
 
 def scaling(loss: Any) -> None:
-    _unscaled[:] = [readable(loss)]
+    _unscaled[:] = [scalar(loss)]
 
 
 def note(loss: Any, reported: bool = False) -> None:
@@ -71,8 +71,8 @@ class _Jumps:
         take = partial(self._take, step, rate, reported)
         if isinstance(loss, (int, float)):
             self._reads.add(None, lambda _: take(loss))
-        elif (tensor := readable(loss)) is not None and tensor.numel() == 1:
-            self._reads.add(tensor.reshape(()), take)
+        elif (tensor := scalar(loss)) is not None:
+            self._reads.add(tensor, take)
 
     def _take(self, step: int, rate: float, reported: bool, loss: float) -> None:
         if step != self._step:

@@ -10,7 +10,7 @@ from typing import Any
 
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.readback import Readback, capturing, readable
+from ciuic_hook._runtime.readback import Readback, capturing, scalar
 from ciuic_hook._runtime.weights import step_counter
 from ciuic_hook.record import Source
 from ciuic_hook.resume._entries import Kind, newest
@@ -64,9 +64,9 @@ class Steps:
         """The loss of the next backward pass, before it is scaled. `divisor` of them make a step."""
         if self._given or not (self.framework or self._certain) or Training.holder is not self._training:
             return
-        self._given, tensor = True, readable(loss)
-        if tensor is not None and tensor.numel() == 1 and not capturing():
-            self._loss = tensor.reshape(()).float() + (self._loss if self._parts else 0)
+        self._given, tensor = True, scalar(loss)
+        if tensor is not None and not capturing():
+            self._loss = tensor.float() + (self._loss if self._parts else 0)
             self._parts, self._divisor = self._parts + 1, divisor
 
     def backward(self, loss: Any) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook._log import attempt, guarded, note
+from ciuic_hook._log import attempt, guarded, note, outlives_run
 from ciuic_hook._runtime import activity, batches, workers
 from ciuic_hook._runtime.numerics import Watch, watch
 from ciuic_hook._runtime.snapshots import capture
@@ -114,15 +114,15 @@ def _start_workers(original: Callable[..., None], iterator: Any, /, loader: Any)
 
 
 def _after_optimizer_step(optimizer: Any, *_: object) -> None:
-    if not is_compiling():
+    if not (is_compiling() or outlives_run()):
         # ZeRO steps its optimizer once for each part of the weights.
-        counts = "engine" not in inside and attempt(counting.FEATURE, _begin_count, optimizer)
-        watch.run(watch.ignore if "engine" in inside else watch.updated, optimizer)
+        counts = "engine" not in inside and guarded(counting.FEATURE, _begin_count, optimizer)
+        watch.run_in_hook(watch.ignore if "engine" in inside else watch.updated, optimizer)
         if counts:
-            attempt(counting.FEATURE, steps.advance)
+            guarded(counting.FEATURE, steps.advance)
         activity.optimizer_stepped()
         if (followed := batches.Batches.active) is not None:
-            attempt(batches.FEATURE, followed.updated)
+            guarded(batches.FEATURE, followed.updated)
         if inside.isdisjoint(("engine", "backward")):
             guarded(_TIMING, phases.tracker.updated, optimizer)
 
@@ -131,7 +131,7 @@ def _begin_count(optimizer: Any) -> bool:
     """The NaN watch numbers the update by the step on the page, so that advances after it."""
     observer = _observed.observer(DCP)
     if counts := observer is not None and steps.counts(optimizer):
-        attempt(_observed.FEATURE, observer.stepped, optimizer)
+        guarded(_observed.FEATURE, observer.stepped, optimizer)
         steps.show()
     return counts
 
@@ -148,9 +148,9 @@ def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> No
     finally:
         inside.discard("backward")
         guarded(_TIMING, phases.tracker.backward_done, hook)
-    watch.run(watch.backward, loss)
-    attempt(_loss.FEATURE, _loss.note, loss)
-    attempt(counting.FEATURE, steps.backward, loss)
+    watch.run_in_hook(watch.backward, loss)
+    guarded(_loss.FEATURE, _loss.note, loss)
+    guarded(counting.FEATURE, steps.backward, loss)
     return None
 
 
