@@ -1,4 +1,4 @@
-# One run on two pods. Tested on Kubernetes 1.34. Guide: docs/en/without-slurm.md, docs/zh/without-slurm.md
+# One run on two pods. Tested on Kubernetes 1.34. Guide: docs/en/docker-and-kubernetes.md, docs/zh/docker-and-kubernetes.md
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,4 +1,4 @@
-"""Every path of a run, and nothing else. Pure: it names files, it never opens one."""
+"""The paths of a run, except those in `protected/` and `restored/`. Pure: it names files, it never opens one."""
 
 import re
 from dataclasses import dataclass

@@ -19,14 +19,14 @@ WALKTHROUGHS = {
     "slurm": block("README.md", "tiny-slurm")
     .replace("make submit CONFIG=", "ciuic submit --follow ")
     .replace(" FOLLOW=1", ""),
-    "recipe": block("docs/en/script-recipe.md", "job.toml"),
+    "recipe": block("docs/en/report-progress.md", "job.toml"),
     "init": block("docs/en/install.md", "ciuic init"),
-    "pre-training": block("docs/en/training.md", "ciuic submit"),
-    "dashboard": blocks("docs/en/monitoring.md")[0],
-    "profile": block("docs/en/performance.md", "ciuic profile"),
-    "live commands": block("docs/en/operators.md", "ciuic set") + block("docs/en/hangs.md", "ciuic dump"),
-    "reshard": block("docs/en/checkpoints.md", "ciuic resume"),
-    "published model": block("docs/en/models.md", "hf_config"),
+    "pre-training": block("docs/en/pre-training.md", "ciuic submit"),
+    "dashboard": blocks("docs/en/dashboard.md")[0],
+    "profile": block("docs/en/speed-and-memory.md", "ciuic profile"),
+    "live commands": block("docs/en/manage-runs.md", "ciuic set") + block("docs/en/handle-hangs.md", "ciuic dump"),
+    "reshard": block("docs/en/manage-checkpoints.md", "ciuic resume"),
+    "published model": block("docs/en/published-models.md", "hf_config"),
 }
 NOT_RUN = {
     r"demo|doctor$|service install|supervise --metrics-port|\w+ --follow --id": "other tests run it, with their own options",

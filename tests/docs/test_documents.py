@@ -129,7 +129,7 @@ def test_the_tables_list_exactly_the_verdicts_and_causes():
 @pytest.mark.parametrize("language", ["en", "zh"])
 def test_the_guide_quotes_the_tested_kubernetes_job(language):
     (quoted,) = re.findall(
-        r"```yaml\n(.*?)```", (ROOT / f"docs/{language}/without-slurm.md").read_text(), re.DOTALL
+        r"```yaml\n(.*?)```", (ROOT / f"docs/{language}/docker-and-kubernetes.md").read_text(), re.DOTALL
     )
     assert quoted in (ROOT / "configs/kubernetes-job.yaml").read_text()
     assert re.search(r"requests: \{cpu: .+, memory: .+\}", quoted)

@@ -25,8 +25,8 @@ def succeeds(line, capsys):
 def project(checkout, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(checkout / "cache"))
     shutil.copytree(ROOT / "tests/data/written-before/0.1.0", checkout / "runs" / RUN)
-    (checkout / "job.toml").write_text(block("docs/en/script-recipe.md", "[job]", "toml"))
-    (checkout / "train.py").write_text(block("docs/en/script-recipe.md", "StopFlag", "python"))
+    (checkout / "job.toml").write_text(block("docs/en/report-progress.md", "[job]", "toml"))
+    (checkout / "train.py").write_text(block("docs/en/report-progress.md", "StopFlag", "python"))
 
 
 @pytest.mark.parametrize(
@@ -63,6 +63,6 @@ def test_python_api_examples(capsys):
 def test_the_loop_with_keep_runs_without_an_agent(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {}
-    exec(block("docs/en/script-snapshots.md", "keep", "python"), names)
+    exec(block("docs/en/resume-your-script.md", "keep", "python"), names)
     assert (names["state"].step, names["loss"].item() < 0.01) == (1000, True)
     assert not (tmp_path / "ciuic-checkpoints").exists()

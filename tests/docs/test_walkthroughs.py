@@ -24,7 +24,7 @@ from tests.supervisor.conftest import history
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("checkout")]
-CUSTOM = "docs/en/script-recipe.md"
+CUSTOM = "docs/en/report-progress.md"
 TRAINER = """
 import os, signal
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments

@@ -29,7 +29,7 @@ def job(harness):
 
 
 def from_guide(verb):
-    lines = (CHECKOUT / "docs/en/without-slurm.md").read_text().replace("IMAGE", IMAGE).splitlines()
+    lines = (CHECKOUT / "docs/en/docker-and-kubernetes.md").read_text().replace("IMAGE", IMAGE).splitlines()
     return shlex.split(next(line for line in lines if line.startswith(f"kubectl {verb} ")))[1:]
 
 

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.skipif(not NGINX, reason="nginx is not installed (Debia
 
 
 def lines_of(language: str) -> str:
-    text = (DOCUMENTS / language / "monitoring.md").read_text(encoding="utf-8")
+    text = (DOCUMENTS / language / "dashboard.md").read_text(encoding="utf-8")
     return re.search(r"```nginx\n(.*?)```", text, re.DOTALL)[1]
 
 
