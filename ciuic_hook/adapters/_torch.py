@@ -137,10 +137,15 @@ def _begin_count(optimizer: Any) -> bool:
 
 
 def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    if "backward" in inside:  # activation checkpointing
-        return original(*args, **kwargs)
     loss = args[0] if args else kwargs.get("tensors")
-    loss = loss[0] if isinstance(loss, (list, tuple)) and len(loss) == 1 else loss
+    several = isinstance(loss, (list, tuple)) and len(loss)
+    if "backward" in inside:  # activation checkpointing
+        hook = guarded(_TIMING, phases.tracker.await_end, loss[0] if several else loss)
+        try:
+            return original(*args, **kwargs)
+        finally:
+            guarded(_TIMING, phases.tracker.inner_done, hook)
+    loss = loss[0] if several == 1 else loss
     inside.add("backward")
     hook = guarded(_TIMING, phases.tracker.backward, loss)
     try:

@@ -117,15 +117,22 @@ class Phases:
         elif stopwatch.steps < 2 and not getattr(loss, "is_cpu", True):
             stopwatch.facts["host_clock"] = 1
         stopwatch.enter(BACKWARD)
-        compiler = sys.modules.get("torch._dynamo.compiled_autograd")
-        if (
-            stopwatch.marks is None
-            or not self._distributed
-            or getattr(compiler, "compiled_autograd_enabled", False)
-        ):
+        return self.await_end(loss)
+
+    def await_end(self, output: Any) -> Any:
+        """Of a graph. With reentrant checkpointing, DDP waits at the end of the inner one that has the last gradient."""
+        if stopwatch.marks is None or not self._distributed or stopwatch.span.phase != BACKWARD:
             return None
-        node = getattr(loss, "grad_fn", None)
+        compiled = getattr(
+            sys.modules.get("torch._dynamo.compiled_autograd"), "compiled_autograd_enabled", False
+        )
+        node = None if compiled else getattr(output, "grad_fn", None)
         return None if node is None else node.register_prehook(_mark_end_of_graph)
+
+    def inner_done(self, hook: Any) -> None:
+        if hook is not None:
+            hook.remove()
+            stopwatch.enter(BACKWARD)
 
     def backward_done(self, hook: Any) -> None:
         if hook is not None:

@@ -60,6 +60,18 @@ def test_zero_3_is_timed_and_ends_without_a_note_after_its_process_group_is_gone
 
 
 @pytest.mark.slow
+def test_waiting_inside_reentrant_checkpointing_is_not_taken_for_computing(harness):
+    harness.add("slow_loop.py")
+    run = harness.run(*command("plain", "reentrant=1", "device=6@1", "steps=12"))
+    harness.supervise()
+    run.wait_for_end()
+    speed = run.status()["speed"]
+    fast, slow = (it["phases"] for it in speed["ranks"])
+    assert (speed["limited_by"], speed["slow_ranks"]) == ("compute", [1]), speed
+    assert fast["wait"] > slow["backward"] > 3 * fast["backward"], speed
+
+
+@pytest.mark.slow
 def test_a_teachers_pass_is_no_evaluation_and_hides_no_wait_for_data(harness):
     harness.add("slow_loop.py")
     run = harness.run(*command("bare", "teacher=1", "data=0.4@1", "steps=12"))

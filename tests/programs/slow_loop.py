@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset
 
 KIND, RANK = sys.argv[1], int(os.environ.get("RANK", "0"))
@@ -78,7 +79,14 @@ class Model(nn.Module):
         self.register_buffer("scale", torch.ones(1))  # DDP broadcasts it in each forward pass
 
     def forward(self, input_ids, labels):
-        logits = self.head(Work.apply(self.embed(input_ids)))
+        if OPTIONS.get("reentrant"):  # the last gradient arrives in an inner pass, as with LoRA
+            start = torch.zeros((), requires_grad=True)
+            values = checkpoint(
+                lambda zero: Work.apply(self.embed(input_ids)) + zero, start, use_reentrant=True
+            )
+        else:
+            values = Work.apply(self.embed(input_ids))
+        logits = self.head(values)
         return {"loss": nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())}
 
 
