@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from contract.checkpoints.manifest import examine
+from contract.checkpoints.manifest import directories, examine
 from contract.config.amend import changed_settings
 from contract.masking import MASK, masker
 from contract.messages import Message
@@ -60,7 +60,7 @@ def _explanation(views: list[RunView]) -> tuple[str | None, str]:
 def _facts(reading: Reading, view: RunView) -> dict[str, _Facts]:
     """Empty where nothing is recorded. The local executor only numbers its nodes, so their hosts are named."""
     seen = view.observation
-    saved = examine(Path(seen.checkpoint.path), deep=False).manifest if seen.checkpoint else None
+    saved = next(filter(None, (examine(it, deep=False).manifest for it in directories(reading.run))), None)
     hosts = {node: beat.host for node, beat in seen.current_beats.items() if node.isdecimal()}
     names = sorted(hosts.get(node, node) for node in seen.members)
     code, first = _code(reading), reading.events[0].body if reading.events else None

@@ -44,6 +44,7 @@ def test_the_verdict_outlasts_the_run(harness, kind, fault):
     )
     assert status["target_step"] == (24 if kind in {"keep", "trainer", "lightning"} else None)
     assert speed["reason"] in harness.ciuic("status", run.id).stdout
+    assert "Code: no difference" in harness.ciuic("explain", run.id, "--compare", run.id, "--lang=en").stdout
     control = harness.control(*command(kind, "steps=24"))
     assert (harness.project / "weights.txt").read_text() == (control / "weights.txt").read_text()
 

@@ -166,6 +166,14 @@ def test_the_trainer_is_compared_across_installations_with_the_torch_of_its_chec
     assert differences["libraries"] == {"torch": ["2.13", "2.9"]}
 
 
+def test_a_script_with_a_checkpoint_of_its_own_is_compared(stage, compared):
+    for name in "ab":
+        stage(
+            name, timed(checkpoint=CheckpointLook(step=5, attempt=1, generation=1, path="/out/checkpoint-5"))
+        )
+    assert compared()[0]["runs"][0]["unknown"] == ["libraries"]
+
+
 @pytest.mark.parametrize("content", [None, "{", '{"files": 1}'])
 def test_what_is_not_known_is_said(stage, compared, content):
     stage("a")
