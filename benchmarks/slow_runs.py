@@ -411,7 +411,8 @@ def main() -> None:
             "overhead": lambda: overhead(bench, tools, options.rounds, options.steps),
         }
         for part in options.part or parts:
-            command = f"python -P benchmarks/slow_runs.py --part {part} --seed {options.seed}"
+            varied = f"--rounds {options.rounds}" if part == "overhead" else f"--seed {options.seed}"
+            command = f"python -P benchmarks/slow_runs.py --part {part} {varied}"
             heading, lines = f"`{command}` on {os.cpu_count()} cores{beside}.", parts[part]()
             print(heading, "", *lines, "", sep="\n", flush=True)
             if not (options.no_write or options.only or options.case):

@@ -37,7 +37,7 @@ class _Counts:
         channel = (name, group.group_name, tag, sender, receiver)
         self.made[channel] = self.made.get(channel, 0) + 1
         if work is not None:
-            _watch_waits(c10d.Work)
+            watch_waits(c10d.Work)
             self.works[work] = channel, self.made[channel]
         return True
 
@@ -70,7 +70,7 @@ def instrument(c10d: Any) -> None:
 
 
 @cache
-def _watch_waits(base: Any) -> None:
+def watch_waits(base: Any) -> None:
     original = base.wait
 
     def wait(self: Any, *args: Any, **kwargs: Any) -> Any:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook._log import guarded
+from ciuic_hook._point_to_point import watch_waits
 from ciuic_hook._runtime.stopwatch import FEATURE, stopwatch
 
 LOGGER = "torch.distributed.c10d_logger"
@@ -27,7 +28,9 @@ def waiting(function: Callable[..., Any]) -> Callable[..., Any]:
     def collective(*args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or stopwatch.marks is None:
             return function(*args, **kwargs)
-        before = guarded(FEATURE, stopwatch.begin_wait, bool(kwargs.get("async_op")))
+        if asynchronous := bool(kwargs.get("async_op")):
+            guarded(FEATURE, watch_waits, torch.distributed.distributed_c10d.Work)
+        before = guarded(FEATURE, stopwatch.begin_wait, asynchronous)
         try:
             return function(*args, **kwargs)
         finally:

@@ -3,7 +3,7 @@
 A rank is in exactly one phase at any time. Some spans are named only by what ends them: the time before a backward
 pass was a forward pass, even if no model call was seen.
 
-Saves and evaluations are rare, so the host's clock times all of them. The other phases are timed in a sample of the
+Saves, evaluations and long waits are rare, so the host's clock times all of them. The rest is timed in a sample of the
 steps. On a GPU their boundaries are events that a later step reads: work that the host does while the device is busy
 costs nothing, and so does not count. The totals are in a file beside the progress record; see `contract.protocol.speed`.
 """
@@ -29,6 +29,8 @@ DATA, FORWARD, BACKWARD, OPTIMIZER, WAIT, OTHER = "data", "forward", "backward",
 SAVE, EVALUATE = "save", "evaluate"
 COMPUTE, APART = (FORWARD, BACKWARD, OPTIMIZER), (SAVE, EVALUATE)
 PHASES = (DATA, *COMPUTE, WAIT, OTHER, *APART)
+LONG = {DATA: "long_data", OTHER: "long_other"}  # the totals of spans that a sample would miss
+_LONG_STEPS = 2.0
 _WARM_UP = 2  # steps that compile, allocate and rebuild buckets
 _FIRST = 48  # steps that are all timed
 _SAMPLE_S = 0.5  # of training for each timed step
@@ -65,7 +67,7 @@ class Stopwatch:
         self._stream: Any = None
         self._since = self._stepped_at = self._written_at = self._step_s = 0.0
         self._totals: dict[str, float] = defaultdict(float)
-        self._apart = dict.fromkeys(APART, 0.0)  # in this step; what follows the last one does not count
+        self._apart = defaultdict[str, float](float)  # in this step; what follows the last one does not count
         self._counts: dict[str, float] = defaultdict(float)
         self._unread: deque[tuple[list[tuple[Span, Any]], dict[str, float]]] = deque(maxlen=64)
 
@@ -74,7 +76,7 @@ class Stopwatch:
         if self._record is not None:
             self._record.close()
         self._record, self.thread, self.steps = Record(page, SUFFIX), threading.get_ident(), 0
-        self.facts, self.device = {}, None
+        self.facts, self.device, self._step_s = {}, None, 0.0
 
     def enter(self, phase: str) -> Span:
         """Returns the span that it interrupts. A name that is no phase counts as `OTHER`."""
@@ -90,6 +92,14 @@ class Stopwatch:
         if self.listener is not None and span.phase != WAIT:
             self.listener(span)
         return before
+
+    def count_if_long(self) -> None:
+        """Before a loader's call and after it. A device cannot hide a span of several steps, as at an epoch's start."""
+        seconds = perf_counter() - self._since
+        if seconds > _LONG_STEPS * self._step_s > 0 and self.span.phase in LONG:
+            self._apart[LONG[self.span.phase]] += seconds
+            if self.marks:
+                self.marks[-1] = Span(SAVE), self.marks[-1][1]  # which leaves it out of the sample
 
     def begin_wait(self, asynchronous: bool) -> Span | None:
         """Before a collective in a timed step. Returns the span to go on with, if the wait can be measured."""
@@ -114,6 +124,9 @@ class Stopwatch:
         for name, value in sizes.items():
             self._counts[name] += value
 
+    def forget_counts(self) -> None:
+        self._counts.clear()
+
     def stepped(self) -> None:
         """A step is complete."""
         self.enter(OTHER)
@@ -121,9 +134,9 @@ class Stopwatch:
         if self.marks is not None:
             self._unread.append((self.marks, self._counts))
         self.marks, self._stepped_at = None, now
-        for phase in APART:
-            self._totals[phase] += self._apart[phase]
-            self._apart[phase] = 0.0
+        while self._apart:
+            name, spent = self._apart.popitem()
+            self._totals[name] += spent
         if self.steps <= _WARM_UP:
             self._totals.clear()
             self._unread.clear()

@@ -68,10 +68,12 @@ class Phases:
             self._datasets.clear()
         self._datasets.add(dataset)
         stopwatch.facts["workers"] = getattr(iterator, "_num_workers", 0)
+        stopwatch.count_if_long()
         before = stopwatch.enter(DATA)
         return before if phase == FORWARD else Span(OTHER)
 
     def fetched(self, following: Span, batch: Any) -> None:
+        stopwatch.count_if_long()
         stopwatch.count(stopwatch.sizes(batch))
         self._enter(following)
 
@@ -146,6 +148,8 @@ class Phases:
             stopwatch.span.phase = OPTIMIZER
         if pending and leader is not optimizer:
             self._passed_over += 1
+            if not self._datasets:  # the inputs of another optimizer's pass, as of a GAN's generator
+                stopwatch.forget_counts()
             if (leader is None or self._passed_over > _TAKEOVER) and (rank := startup.current()) is not None:
                 self._leader, leader = weakref.ref(optimizer), optimizer
                 self._distributed, rank.page.listener = rank.record.world_size > 1, marked

@@ -16,6 +16,7 @@ class Training:
     finished: bool = False  # it has reached its end, or its framework has stopped it early
     out_of_time: bool = False  # a known program has used up its own time budget
     exact: bool = False  # a rank has reported `total`; otherwise it is from the output
+    partial: bool = False  # `total` is only the end of the present epoch
     relative: bool = False  # `step` may count from this start, and not from the beginning
     live: bool = False  # a command or a training rank runs
     ranks: int = 0  # seen here so far

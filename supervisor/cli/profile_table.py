@@ -63,7 +63,10 @@ def _ranks(place: Path) -> list[_Rank]:
 
 def table(place: Path, language: str) -> str:
     """All ranks of one profile: where the time went, and which file to open."""
-    return "\n\n".join("\n".join(_rank(place, item, language)) for item in read_profiles(place))
+    found = read_profiles(place)
+    parts = ["\n".join(_rank(place, item, language)) for item in found]
+    shifted = len({item.first_step for item in found if item.timing}) > 1
+    return "\n\n".join(parts + [text("profile_table.other_steps", language)] * shifted)
 
 
 def _rank(place: Path, item: RankProfile, language: str) -> list[str]:

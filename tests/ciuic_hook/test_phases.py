@@ -65,6 +65,10 @@ LOOPS = {
         f"other, second = make()\nfor values in loader(): {STEP}; other(values).backward(); second.step()",
         {"forward": 4, "backward": 8, "optimizer": 1},
     ),
+    "GAN without a loader": (
+        f"other, second = make()\nfor _ in range(42): values = batch(); {STEP}; other(values).backward(); second.step()",
+        {"forward": 4, "backward": 8, "optimizer": 1},
+    ),
     "teacher": (
         f"teacher = make()[0].requires_grad_(False)\nfor values in loader(): teacher.eval()(values); {STEP}",
         {"forward": 4},
@@ -121,7 +125,7 @@ for name, text in json.loads(sys.argv[1]).items():
         assert spent == pytest.approx(USUAL | changes), name
         assert details.step_s == pytest.approx(sum(spent.values())), name
         assert (details.samples, details.tokens) == ((6, 30) if name == "accumulation" else (3, 15)), name
-        assert details.loader == (name not in {"no loader", "another thread's loader"}), name
+        assert details.loader == ("loader" not in name or name == "loader"), name
 
 
 def test_short_steps_are_sampled_without_missing_a_period(job):
@@ -135,6 +139,20 @@ for n, values in enumerate(loader(4002)):
     spent, details = times_of(job.records()[0].page)
     assert details.timed < 450
     assert (spent["other"], details.step_s) == pytest.approx((2, 9.5), rel=0.1)
+
+
+def test_rare_long_waits_are_counted_whether_or_not_their_step_is_sampled(job):
+    script = """
+stopwatch._SAMPLE_S = 150
+model, optimizer = make()
+collate = lambda numbers: spend(300 * (numbers[0] % 100 == 20), batch())
+for n, values in enumerate(DataLoader(range(402), collate_fn=collate)):
+    model(values).backward(); optimizer.step(); spend(200 * (n % 100 == 70))
+"""
+    assert job.python(SETUP + script).returncode == 0
+    spent, details = times_of(job.records()[0].page)
+    assert spent == pytest.approx(USUAL | {"data": 4, "other": 2}, rel=0.02)
+    assert details.step_s == pytest.approx(12.5)
 
 
 @pytest.mark.slow

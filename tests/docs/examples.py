@@ -24,7 +24,8 @@ WALKTHROUGHS = {
     "pre-training": block("docs/en/pre-training.md", "ciuic submit"),
     "dashboard": blocks("docs/en/dashboard.md")[0],
     "profile": block("docs/en/speed-and-memory.md", "ciuic profile"),
-    "live commands": block("docs/en/manage-runs.md", "ciuic set") + block("docs/en/handle-hangs.md", "ciuic dump"),
+    "live commands": block("docs/en/manage-runs.md", "ciuic set")
+    + block("docs/en/handle-hangs.md", "ciuic dump"),
     "reshard": block("docs/en/manage-checkpoints.md", "ciuic resume"),
     "published model": block("docs/en/published-models.md", "hf_config"),
 }

@@ -61,9 +61,10 @@ def test_zero_3_is_timed_and_ends_without_a_note_after_its_process_group_is_gone
 
 
 @pytest.mark.slow
-def test_waiting_inside_reentrant_checkpointing_is_not_taken_for_computing(harness):
+@pytest.mark.parametrize("way", ["reentrant", "manual"])
+def test_waiting_in_checkpointing_or_for_a_handle_is_not_taken_for_computing(harness, way):
     harness.add("slow_loop.py")
-    run = harness.run(*command("plain", "reentrant=1", "device=6@1", "steps=12"))
+    run = harness.run(*command("plain", f"{way}=1", "device=6@1", "steps=12"))
     harness.supervise()
     run.wait_for_end()
     speed = run.status()["speed"]

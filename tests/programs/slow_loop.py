@@ -114,7 +114,7 @@ def after_step(step, model):
 def plain(model, optimizer):
     if SEVERAL:
         dist.init_process_group("nccl" if DEVICE.type == "cuda" else "gloo")
-    wrapped = nn.parallel.DistributedDataParallel(model) if SEVERAL else model
+    wrapped = nn.parallel.DistributedDataParallel(model) if SEVERAL and not OPTIONS.get("manual") else model
     teacher, source = Model(), loader()
     steps, batches = (
         range(STEPS),
@@ -131,6 +131,9 @@ def plain(model, optimizer):
             with torch.no_grad():
                 teacher.eval()(*batch)
         wrapped(*batch)["loss"].backward()
+        if OPTIONS.get("manual"):
+            for work in [dist.all_reduce(item.grad, async_op=True) for item in model.parameters()]:
+                work.wait()
         optimizer.step()
         optimizer.zero_grad()
         if after_step(step + 1, model) and KIND != "keep":

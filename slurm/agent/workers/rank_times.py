@@ -6,7 +6,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from pathlib import Path
 
-from ciuic_hook._runtime.stopwatch import SUFFIX
+from ciuic_hook._runtime.stopwatch import LONG, SUFFIX
 from contract.protocol.speed import APART, COMPUTE, GROUPS, PHASES, Details, total
 
 Totals = Mapping[str, float]
@@ -56,6 +56,8 @@ class RankTimes:
             return {}, ""
         mean = Counter({name: (newest[name] - first[name]) / timed for name in newest})
         spent = {name: newest[name] / newest["steps"] if name in APART else mean[name] for name in PHASES}
+        for name, long in LONG.items():
+            spent[name] += (newest[long] - first[long]) / steps
         apart_s = (total(newest, APART) - total(first, APART)) / steps
 
         def deviation(squares: str, *parts: str) -> float:

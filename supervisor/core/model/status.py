@@ -51,7 +51,8 @@ def since_of(history: History, observation: Observation, verdict: Verdict, now: 
 def target_of(history: History, observation: Observation) -> int | None:
     """The step at which the recipe, or else the program's present training, is to end."""
     training = None if history.target_steps else training_of(observation)
-    return (training.total if training and not training.counted else history.target_steps) or None
+    known = training and not (training.counted or training.partial)
+    return (training.total if training and known else history.target_steps) or None
 
 
 def left_s(history: History, observation: Observation, verdict: Verdict, now: float) -> float | None:

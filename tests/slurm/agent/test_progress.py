@@ -4,6 +4,7 @@ import io
 import json
 import math
 import re
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -17,6 +18,8 @@ from slurm.agent._custom.progress._resumed import BarMemory
 from slurm.agent._custom.progress.curve import CurveWriter
 from slurm.agent._custom.progress.log_lines import LogMark, LogProgress
 from slurm.agent._custom.ranks.output_progress import OutputProgress
+from supervisor.core.model.status import target_of
+from tests.supervisor.core import make
 
 
 def bar(done: int, total: int, description: str = "", elapsed: float | None = None, **options) -> str:
@@ -286,3 +289,17 @@ def test_a_bar_that_may_count_anything_ends_no_program_at_the_default_limit(desc
     progress.feed(0, f"\r{bar(3, 10, description)}".encode())
     progress.assign([], Monitor().save_s - 1)
     assert (progress._logged.step, not progress._logged.finished) == (3, watched)
+
+
+@pytest.mark.parametrize(
+    ("drawn", "target"),
+    [([(5, "Training")], 50), ([(5, "epoch 0")], None), ([(50, ""), (1, "")], None)],
+    ids=["one bar", "named epoch", "second bar"],
+)
+def test_the_end_of_an_epoch_is_not_shown_as_the_trainings(drawn, target):
+    progress = OutputProgress("", 0.0)
+    for done, description in drawn:
+        progress.read(bar(done, 50, description))
+    one = make.node(0)
+    one = replace(one, beat=replace(one.beat, training=progress.training.state))
+    assert target_of(Mock(target_steps=0), make.seen(one)) == target

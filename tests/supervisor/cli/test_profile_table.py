@@ -1,6 +1,7 @@
 """`ciuic profile`: the table in both languages, and the JSON."""
 
 import json
+from dataclasses import replace
 
 from contract.protocol.profile import Operator, RankProfile, Region, Timing
 from supervisor.cli import profile_table
@@ -30,3 +31,7 @@ def test_a_profile_as_a_table_and_as_json(root, monkeypatch):
     for lang, region in (("en", "forward"), ("zh", "前向")):
         table = profile_table.table(root.path, lang)
         assert [part for part in (f"  {region}", "5-6", "+50%", "50.0%", "10.0%") if part not in table] == []
+    for step in (5, 6):
+        ranks = [profile, replace(profile, rank=1, first_step=step)]
+        monkeypatch.setattr(profile_table, "read_profiles", lambda _, ranks=ranks: ranks)
+        assert ("different steps" in profile_table.table(root.path, "en")) == (step == 6)

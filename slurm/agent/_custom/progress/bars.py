@@ -97,8 +97,13 @@ class TrainingBar:
         return self._bar.total if self._bar else 0
 
     @property
-    def _total(self) -> int:
+    def total(self) -> int:
         return 0 if self._bar is None else self._earlier + self._bar.total
+
+    @property
+    def of_epoch(self) -> bool:
+        """Whether more bars may follow, so that `total` is not the training's."""
+        return self._bar is not None and (self._bar.epoch is not None or self._earlier > self.resumed)
 
     @property
     def full(self) -> bool:

@@ -29,6 +29,7 @@ class LogMark:
     finished: bool = False
     total: int = field(default=0, compare=False)  # the step at which the training is to end
     guessed: bool = field(default=False, compare=False)  # by a bar, which may be left early on purpose
+    partial: bool = field(default=False, compare=False)  # `total` is only the end of the present epoch
 
 
 class LogProgress:
@@ -96,7 +97,7 @@ class LogProgress:
 
     def _at_bar(self, loss: float | None) -> LogMark:
         bar = self._bar
-        return LogMark(bar.step, loss, finished=bar.full, total=bar._total, guessed=True)  # noqa: SLF001
+        return LogMark(bar.step, loss, finished=bar.full, total=bar.total, guessed=True, partial=bar.of_epoch)
 
 
 def _merged(first: LogMark | None, later: LogMark | None) -> LogMark | None:

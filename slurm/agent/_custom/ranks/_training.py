@@ -51,6 +51,7 @@ class LoggedTraining:
             step=step,
             total=total,
             finished=mark.finished or 0 < total < step + max(1, 0 if mark.guessed else self._stride),
+            partial=mark.partial if mark.total else before.partial,
             relative=self._first <= max(1, self._stride),
         )
 
