@@ -64,6 +64,7 @@ def summaries(asked):
     for rank in profile["ranks"]:
         assert rank["timing"], rank["error"]
         regions = {region["name"]: region["seconds"] for region in rank["timing"]["regions"]}
+        regions.pop("save", None)  # a snapshot, which is due by the clock
         assert set(regions) == {"data", "forward", "backward", "optimizer", "rest"}
         assert regions["forward"] >= 0.02, "the model sleeps so long"
         assert regions["backward"] >= 0.04

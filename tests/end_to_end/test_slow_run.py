@@ -17,7 +17,7 @@ BEFORE_COLLECTIVE = '    time.sleep(fault("other"))\n    if step'
 def test_a_slow_run_is_compared_and_is_no_hang_until_it_stalls(harness):
     harness.add("slow_loop.py")
     harness.supervise()
-    fast = harness.run(*TORCHRUN, "train.py", "plain", "steps=40")
+    fast = harness.run(*TORCHRUN, "train.py", "plain", "steps=40", settings=STALLS)
     fast.wait_for_end()
     program = harness.project / "train.py"
     gated = f'    __import__("gate").reach(0)\n{BEFORE_COLLECTIVE}'
