@@ -137,7 +137,7 @@ def _begin_count(optimizer: Any) -> bool:
 
 
 def _backward(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    loss = args[0] if args else kwargs.get("tensors")
+    loss: Any = args[0] if args else kwargs.get("tensors")
     several = isinstance(loss, (list, tuple)) and len(loss)
     if "backward" in inside:  # activation checkpointing
         hook = guarded(_TIMING, phases.tracker.await_end, loss[0] if several else loss)
