@@ -30,6 +30,11 @@ ORDERING = {
     ),
     *("Ranks.highest", "Ranks._carried", "_before_optimizer_step", "SnapshotWriter.finish_copy"),
     *("SnapshotWriter._guard", "attempt", "outlives_run", "is_compiling", "Background._run"),
+    *(
+        "guarded",
+        "waiting.<locals>.collective",
+        "watch_waits.<locals>.wait",
+    ),  # the last two are the collective
     "DcpFiles.collect",
     "DcpFiles._host_group",
     *("Snapshots.began", "SnapshotLoader.source", "Checker.private", "Checker.restores"),
