@@ -60,7 +60,9 @@ class Painter:
         with self._lock:
             found = self._channels.get(run)
             if found is None:
-                if len(self._channels) > _MOST or (run and run not in {seen.run for seen in self._runs()}):
+                # Before its first round, a supervisor that has just started does not know its runs yet.
+                unknown = run and self._ticked_at and run not in {seen.run for seen in self._runs()}
+                if len(self._channels) > _MOST or unknown:
                     return None
                 found = self._channels[run] = Channel(self._boot)
             found.wanted_at = time.monotonic()

@@ -8,6 +8,7 @@ import pytest
 from supervisor.dashboard import server
 from supervisor.dashboard.auth import Place
 from supervisor.dashboard.channel import Channel
+from supervisor.dashboard.publisher import Painter
 from tests.ports import free_port
 from tests.supervisor.dashboard.scenes import TOKEN, ask, cookie
 from tests.waiting import wait_for
@@ -67,3 +68,13 @@ def test_one_more_than_can_be_served_is_told_so(served) -> None:
     channel.show({"number": 1}, 2.0, 2.0)  # those that went are noticed when something is sent
     channel.show({"number": 2}, 3.0, 3.0)
     wait_for(lambda: channel.viewers == 0)
+
+
+def test_a_supervisor_that_has_just_started_does_not_call_a_run_missing(root) -> None:
+    painter = Painter(root, list, print)
+    try:
+        assert painter.channel("t-1") is not None
+        painter.ticked()
+        wait_for(lambda: painter.channel("t-1") is None)
+    finally:
+        painter.close()
