@@ -26,6 +26,8 @@ else:
     own = _load()
 
 Capability = own._Capability
+WorkerPage = own.WorkerPage
+NullPage = own.NullPage
+Phase = own.Phase
 StopVote, TrainerEvents = own._StopVote, own._TrainerEvents
 default_store, offer, step_on = own._default_store, own._offer, own._step_on
-report_on, PROFILE = own.WorkerPage.report, own.Phase.PROFILE

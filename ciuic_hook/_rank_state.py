@@ -12,14 +12,15 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_hook import lineage
+from ciuic_hook._progress import Phase, WorkerPage
 from ciuic_hook.record import RankRecord, Source, record_path, write_record
-from ciuic_progress import _COUNTER, Phase, WorkerPage
+from ciuic_progress import _COUNTER
 
 _STACKS = ".stacks"
 
 
 class Page(WorkerPage):
-    """What only the hook needs. The base class may come from a project's older copy of `ciuic_progress`."""
+    """What only the hook needs."""
 
     def tick(self) -> None:
         """Count as progress, with step and phase unchanged."""

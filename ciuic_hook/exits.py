@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NoReturn
 
 from ciuic_hook import lineage
 from ciuic_hook._log import attempt
+from ciuic_hook._progress import Phase
 from ciuic_hook.record import exit_path, read_record, write_record
-from ciuic_progress import Phase
 
 if TYPE_CHECKING:
     from ciuic_hook._rank_state import Rank

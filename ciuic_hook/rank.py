@@ -16,10 +16,11 @@ from typing import Any
 from ciuic_hook import exits, lineage
 from ciuic_hook._log import attempt
 from ciuic_hook._programs import MANAGED_BY
+from ciuic_hook._progress import Phase, WorkerPage
 from ciuic_hook._rank_state import Rank
 from ciuic_hook.lineage import _origin
 from ciuic_hook.record import RankRecord, read_record, record_path
-from ciuic_progress import VARIABLE, Phase, WorkerPage
+from ciuic_progress import VARIABLE
 
 _PR_SET_PTRACER = 0x59616D61
 # Rank, local rank and world size, as torch's launchers, Open MPI, Intel MPI and srun name them.

@@ -6,20 +6,19 @@ import atexit
 import os
 import sys
 
-from ciuic_hook import lineage, sources
+from ciuic_hook import lineage, sources, this_process
 from ciuic_hook._log import attempt, note
 from ciuic_hook._proc import RESOURCE_TRACKER, read_file
 from ciuic_hook._warm import process as warm_process
 from ciuic_hook.imports import after_import
 from ciuic_hook.lineage import _origin
+from ciuic_hook.this_process import current, is_child, register, registration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import ModuleType, TracebackType
     from typing import Any
-
-    from ciuic_hook._rank_state import Rank
 
 # The program's module -> our function that instruments it.
 _FRAMEWORKS = {
@@ -50,31 +49,25 @@ _PROCESSES = {
     "torch.utils.file_baton": "adapters.build_locks.instrument",
 }
 
-_unreported = False  # the agent cannot see this process, which still resumes and watches for NaN
-_environment: dict[str, str] = {}
-_warm: warm_process.Process | None = None
-_each_start: list[Callable[[], object]] = []
-
 
 def start() -> None:
     """Called by `sitecustomize`."""
-    global _unreported  # noqa: PLW0603
     if _origin.pid or not lineage.directory() or lineage.is_ciuic():
         return
     if RESOURCE_TRACKER in read_file("self", "cmdline"):  # it must outlive a kill of its owner's group
         attempt("releasing shared memory", os.setpgid, 0, 0)
     if (live := os.environ.get(lineage.LIVE_VARIABLE)) and os.path.realpath("/proc/self/fd/1").endswith(live):
-        _write_by_line()
-    _unreported = not os.path.isdir(lineage.directory()) or not lineage.node()
-    if not _unreported and lineage.has_private_pids():
+        this_process.write_by_line()
+    this_process.unreported = not os.path.isdir(lineage.directory()) or not lineage.node()
+    if not this_process.unreported and lineage.has_private_pids():
         note("ranks in a container with its own process ids are not reported")
-        _unreported = True
+        this_process.unreported = True
     attempt("recording the code", sources.watch)
     _await_frameworks()
-    if _unreported:
+    if this_process.unreported:
         return
     _origin.pid, _origin.spawned = os.getpid(), lineage.is_multiprocessing_child()
-    _environment.update(os.environ)
+    this_process.environment.update(os.environ)
     _watch_children()
     _watch_exceptions()
     atexit.register(attempt, "shortening the exit", _shorten_exit)  # it runs after the program's handlers
@@ -93,59 +86,30 @@ def start() -> None:
     attempt("warm restart", _prepare_warm_restart)
 
 
-def _write_by_line() -> None:
-    """As on a terminal. Any other process keeps its buffer, which decides the order of its and its children's lines."""
-    try:  # noqa: SIM105 - contextlib is slow to import
-        sys.__stdout__.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    except (AttributeError, OSError, ValueError):  # it is closed
-        pass
-
-
 def _prepare_warm_restart() -> None:
-    global _warm  # noqa: PLW0603
     if warm_process.is_wanted():
-        _warm = warm_process.Process(_moved, _parked)
-        _warm.start()
+        this_process.warm = warm_process.Process(_moved, _parked)
+        this_process.warm.start()
 
 
 def _parked() -> None:
     attempt("reporting the parking", lambda: _load("resume._job").report_parking(over=True))
-    if _current():
+    if registration():
         register()
 
 
 def _moved(restarted: bool) -> None:
     """The program goes on in a fork. `restarted`: in a new generation."""
     _origin.pid = os.getpid()
-    if _current() is not None:
+    if registration() is not None:
         from ciuic_hook.rank import _after_fork
 
         _after_fork()
         register()
     if not restarted:
         attempt("reporting the parking", lambda: _load("resume._job").report_parking(over=False))
-    for prepare in _each_start if restarted else ():
+    for prepare in this_process.each_start if restarted else ():
         attempt("resuming", prepare)
-
-
-def _at_each_start(prepare: Callable[[], object]) -> None:
-    """Call it now, and again after a warm restart: for what is decided while the program imports."""
-    _each_start.append(prepare)
-    prepare()
-
-
-def _before_use() -> None:
-    """The hook is about to act for this generation, which a parked copy must not have done."""
-    if _warm is not None:
-        _warm.effects.effect("ciuic")
-
-
-def _aside(work: Callable[[], None]) -> None:
-    """For what a warm restart need not repeat, and which must therefore not prevent one."""
-    if _warm is None:
-        work()
-    else:
-        _warm.effects.aside(work)
 
 
 def _load(module: str) -> Any:
@@ -159,42 +123,6 @@ def _await_frameworks(adapters: dict[str, str] = _FRAMEWORKS) -> None:
 
 def _adapter(module: str, function: str) -> Callable[[ModuleType], object]:
     return lambda target: getattr(_load(module), function)(target)  # noqa: PLW0108 - imports it only then
-
-
-def is_child() -> bool:
-    """Whether this process was forked, or started by `multiprocessing`."""
-    return _origin.is_child()
-
-
-def changed(variable: str) -> bool:
-    """Whether the program has set this environment variable itself."""
-    return os.environ.get(variable) != _environment.get(variable)
-
-
-def register(**known: Any) -> Rank | None:
-    """See `ciuic_hook.rank.register`; None also if that fails."""
-    if (
-        known.get("confirmed") or "source" in known
-    ):  # a kill must not lose the lines of steps that are not repeated
-        _write_by_line()
-    if _unreported:
-        return None
-    _before_use()
-    known.update(_warm.facts if _warm else {})
-    rank: Rank | None = attempt("rank reporting", lambda: _load("rank").register(**known))
-    return rank
-
-
-def current() -> Rank | None:
-    """This process's registration, if it has one."""
-    _before_use()
-    return _current()
-
-
-def _current() -> Rank | None:
-    module = sys.modules.get("ciuic_hook.rank")
-    rank: Rank | None = module.current() if module else None
-    return rank
 
 
 def page_for_program() -> str | None:
@@ -243,7 +171,7 @@ def _end_soon(error: BaseException) -> None:
 
 
 def _shorten_exit() -> None:
-    if _current() is not None and (uncaught := _load("_runtime.uncaught")).exception() is not None:
+    if registration() is not None and (uncaught := _load("_runtime.uncaught")).exception() is not None:
         uncaught.skip_collections()
 
 

@@ -6,15 +6,14 @@ import re
 import sys
 from typing import Any
 
-from ciuic_hook import startup
+from ciuic_hook import this_process
 from ciuic_hook._programs import OBSERVED
-from ciuic_hook._progress import report_on
+from ciuic_hook._progress import Phase
 from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, scalar
 from ciuic_hook.record import Source
-from ciuic_progress import Phase
 
 _STOPS_EARLY = re.compile(r"Prun|Stop(?!Iteration)|TunerExit")  # as Optuna's TrialPruned
 
@@ -34,9 +33,9 @@ class Training:
         """Take the page. None inside another training, and in a process that is no rank."""
         holder = cls.holder
         # These never say that they have finished, and frameworks run on top of them.
-        if holder is not None and holder.rank is startup.current() and holder.framework not in OBSERVED:
+        if holder is not None and holder.rank is this_process.current() and holder.framework not in OBSERVED:
             return None
-        rank = startup.register(confirmed=True, framework=framework)
+        rank = this_process.register(confirmed=True, framework=framework)
         if rank is None:
             return None
         activity.start()
@@ -66,7 +65,7 @@ class Training:
 
     def report(self, loss: float, step: int, tokens: int = 0) -> None:
         if self._marks:
-            report_on(self.rank.page, loss=loss, tokens=tokens, step=step)
+            self.rank.page.report(loss=loss, tokens=tokens, step=step)
 
     def report_tensor(self, loss: Any, step: int, factor: float = 1.0) -> None:
         """Never waits for a device: a CUDA loss is copied asynchronously, and reported by a later call."""

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from ciuic_hook._progress import Capability
-from ciuic_hook._runtime.batches import Record
+from ciuic_hook._runtime.batch_record import Record
 from ciuic_hook._runtime.flops import flop_facts
 from ciuic_hook._runtime.session import Session
 from ciuic_hook._runtime.snapshots.schedule import following

@@ -14,13 +14,13 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook import exits, startup
+from ciuic_hook import exits, this_process
 from ciuic_hook._log import attempt, guarded
+from ciuic_hook._progress import Phase
 from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import uncaught
 from ciuic_hook.patching import is_compiling, wrap
 from ciuic_hook.record import Source
-from ciuic_progress import Phase
 
 _FEATURE = "activity reporting"
 _INTERVAL_S = 1.0
@@ -36,7 +36,7 @@ on_forward: Callable[..., object] | None = None  # hears the model and the argum
 
 
 def _tick() -> None:
-    rank = startup.current()
+    rank = this_process.current()
     if rank is not None and not rank.reports_itself():
         rank.page.tick()
         if rank.record.source is Source.PROCESS:
@@ -49,7 +49,7 @@ def tick() -> None:
 
 def optimizer_created() -> None:
     # A spawned data loader worker runs the top level of the script again.
-    if not startup.is_child() and startup.register():
+    if not this_process.is_child() and this_process.register():
         attempt(_FEATURE, start)
 
 
@@ -61,8 +61,8 @@ def _stepped() -> None:
     if not STEPPED.is_set():
         STEPPED.set()
     _probe.stepping = threading.get_ident()
-    rank = startup.current()
-    if (rank is None or not rank.record.stepped) and startup.register(confirmed=True, stepped=True):
+    rank = this_process.current()
+    if (rank is None or not rank.record.stepped) and this_process.register(confirmed=True, stepped=True):
         start()
     _tick()
 
@@ -133,7 +133,7 @@ def start() -> None:
 
 
 def _watch() -> None:
-    rank = startup.current()
+    rank = this_process.current()
     assert rank is not None
     counter = rank.page.counter
     while True:

@@ -7,41 +7,20 @@ The record is rewritten in shared memory before each read and each pass, so it i
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import sys
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator
 from operator import index
 from typing import Any
 
-from ciuic_hook import startup
+from ciuic_hook import this_process
 from ciuic_hook._log import guarded
+from ciuic_hook._runtime.batch_record import Record, named_tensors
 
 FEATURE = "naming batches"
-SUFFIX = ".batch"  # after the path of the rank's progress record
 _INDICES, _FIELDS = 32, 3  # that a record names
 _FEWEST, _RECENT = 3, 64  # batches from which the usual one is taken
-
-
-class Record:
-    """One line of JSON. What follows it in the file is left over from a longer one."""
-
-    def __init__(self, page: str, suffix: str = SUFFIX) -> None:
-        self._file = -1
-        with contextlib.suppress(OSError):
-            self._file = os.open(page and page + suffix, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-
-    def write(self, **facts: Any) -> None:
-        with contextlib.suppress(OSError):
-            os.pwrite(self._file, json.dumps(facts).encode() + b"\n", 0)
-
-    def close(self) -> None:
-        with contextlib.suppress(OSError):
-            os.close(self._file)
-        self._file = -1
 
 
 class _Pass:
@@ -121,7 +100,7 @@ class Batches:
 
     def _write(self, step: int, indices: list[int], **facts: Any) -> None:
         self._named = step
-        if self._record is None and (rank := startup.current()) is not None:
+        if self._record is None and (rank := this_process.current()) is not None:
             self._record = Record(rank.record.page)
         if self._record is not None:
             known = {"training": self._training, "indices": indices[:_INDICES], "count": len(indices)}
@@ -235,24 +214,6 @@ def _shapes(batch: Any) -> tuple[int, str]:
     found = sorted(named_tensors(batch), key=lambda item: -item[1].numel())
     words = (f"{name} {'×'.join(map(str, item.shape))}".strip() for name, item in found[:_FIELDS])
     return sum(item.numel() for _, item in found), ", ".join(words)
-
-
-def named_tensors(batch: Any) -> list[tuple[str, Any]]:
-    """A batch's first tensors, each with its key or an empty name."""
-    return list(islice(_tensors(batch, "", 3), 16))
-
-
-def _tensors(value: Any, name: str, depth: int) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, sys.modules["torch"].Tensor):
-        if value.dim() and not value.is_nested:
-            yield name, value
-    elif depth and isinstance(value, Mapping):
-        for key in islice(value, 16):
-            field = key[:32] if isinstance(key, str) and key.isidentifier() else ""
-            yield from _tensors(value[key], field, depth - 1)
-    elif depth and isinstance(value, (list, tuple)):
-        for item in value[:16]:
-            yield from _tensors(item, name, depth - 1)
 
 
 os.register_at_fork(after_in_child=lambda: setattr(Batches, "active", None))

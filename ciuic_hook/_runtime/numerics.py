@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from ciuic_hook import lineage, startup
+from ciuic_hook import lineage, this_process
 from ciuic_hook._log import attempt, exit_with_note, guarded, note, outlives_run
 from ciuic_hook._progress import StopVote, default_store, step_on
 from ciuic_hook._runtime.readback import Readback, capturing, scalar
@@ -251,11 +251,11 @@ class Watch:
         return [item for item in list(self._owners.items()) if not (item[1].ignored or item[1].abandoned)]
 
     def _counts_steps(self) -> bool:
-        rank = startup.current()
+        rank = this_process.current()
         return rank is not None and rank.record.source in (Source.FRAMEWORK, Source.PROGRAM)
 
     def _completed(self) -> int:
-        rank = self._counts_steps() and startup.current()
+        rank = self._counts_steps() and this_process.current()
         return step_on(rank.page) if rank else self._updates
 
     def _settle(self, seconds: float) -> None:
@@ -358,7 +358,7 @@ class Watch:
             self._stop()
 
     def _stop(self) -> None:
-        rank = startup.current()
+        rank = this_process.current()
         if self.stops and self.trials_may_diverge:
             if rank is not None and self._is_fatal():
                 self._await_restart()
@@ -408,7 +408,7 @@ class Watch:
         return 0 if earlier is None else max(1, earlier + step)
 
     def _publish(self, *, now: bool) -> None:
-        rank = startup.current()
+        rank = this_process.current()
         if rank is not None and (now or time.monotonic() >= self._publish_at):
             self._publish_at = time.monotonic() + _PUBLISH_S
             rank.update(numerics=dict(self._report))

@@ -1,10 +1,9 @@
-"""Random number generators, and a data loader's place in its epoch: what a checkpoint of the model leaves out."""
+"""A data loader's place in its epoch, which a checkpoint of the model leaves out."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import random
 import sys
 import weakref
 from collections import deque
@@ -14,29 +13,10 @@ from typing import Any
 
 from ciuic_hook._runtime.batches import rereading
 from ciuic_hook._runtime.generators import Generators
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.workers import Workers
-
-
-def random_state() -> dict[str, Any]:
-    torch, numpy = sys.modules["torch"], sys.modules.get("numpy")
-    state = {"python": random.getstate(), "torch": torch.get_rng_state()}
-    if numpy is not None:
-        state["numpy"] = numpy.random.get_state()
-    if torch.cuda.is_initialized():
-        state["cuda"] = torch.cuda.get_rng_state()
-    return state
-
-
-def set_random_state(state: dict[str, Any]) -> None:
-    torch = sys.modules["torch"]
-    random.setstate(state["python"])
-    torch.set_rng_state(state["torch"])
-    if "numpy" in state:
-        sys.modules["numpy"].random.set_state(state["numpy"])
-    if state.get("cuda") is not None:  # None: in earlier checkpoints of the built-in trainer
-        torch.cuda.set_rng_state(state["cuda"])
 
 
 def is_stateful(loader: Any) -> bool:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ciuic_hook._progress import Capability, offer
 
 if TYPE_CHECKING:
+    from ciuic_hook._progress import WorkerPage
     from ciuic_hook._runtime.agreement import AnyVotes
     from ciuic_hook._runtime.snapshots.writer import SnapshotWriter
-    from ciuic_progress import WorkerPage
 
 
 class Decision(NamedTuple):

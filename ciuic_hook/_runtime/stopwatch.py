@@ -20,7 +20,7 @@ from time import perf_counter
 from typing import Any
 
 from ciuic_hook._log import guarded
-from ciuic_hook._runtime.batches import Record, named_tensors
+from ciuic_hook._runtime.batch_record import Record, named_tensors
 from ciuic_hook._runtime.readback import capturing
 
 FEATURE = "timing steps"

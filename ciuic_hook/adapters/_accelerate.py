@@ -9,6 +9,7 @@ from functools import cache, partial
 from typing import Any
 
 from ciuic_hook._log import attempt
+from ciuic_hook._progress import Phase
 from ciuic_hook.adapters import _observed
 from ciuic_hook.adapters import _steps as counting
 from ciuic_hook.adapters._observed import FEATURE, Call, Observer
@@ -16,7 +17,6 @@ from ciuic_hook.adapters._repeating import renamer, repeater
 from ciuic_hook.adapters._steps import steps
 from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._entries import ACCELERATE
-from ciuic_progress import Phase
 
 _trains: Callable[[], Any] = type(None)  # the accelerator of the last backward pass
 

@@ -10,15 +10,15 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any
 
-from ciuic_hook import startup
+from ciuic_hook import this_process
 from ciuic_hook._log import attempt
+from ciuic_hook._progress import Phase
 from ciuic_hook.adapters import _observed
 from ciuic_hook.adapters._observed import FEATURE, Call, Observer
 from ciuic_hook.adapters._steps import steps
 from ciuic_hook.adapters._torch import instrument_saver
 from ciuic_hook.patching import wrap
 from ciuic_hook.resume._entries import DCP
-from ciuic_progress import Phase
 
 _OPTIMIZER = re.compile("optim|param_groups|exp_avg")
 
@@ -49,7 +49,7 @@ def _folder(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """`async_save` calls `save` again, in a thread or in a child process."""
-    if not _observes() or (startup.is_child() and not (steps.trained or startup.current())):
+    if not _observes() or (this_process.is_child() and not (steps.trained or this_process.current())):
         return original(*args, **kwargs)
     path = attempt(FEATURE, _folder, args, kwargs)
     bare = bool(attempt(FEATURE, _only_weights, args[0] if args else kwargs.get("state_dict")))

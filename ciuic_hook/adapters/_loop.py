@@ -13,12 +13,12 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._log import attempt, outlives_run
-from ciuic_hook._progress import default_store
+from ciuic_hook._progress import Phase, default_store
 from ciuic_hook._run_name import unique_name
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.batches import Batches
+from ciuic_hook._runtime.global_generators import set_random_state
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.position import set_random_state
 from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook._runtime.verification.result import BATCH, TOTAL
 from ciuic_hook.adapters import _loss
@@ -33,7 +33,6 @@ from ciuic_hook.resume._space import PLAN
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 _FEATURE = "the loop's progress"
 _KEPT = 2

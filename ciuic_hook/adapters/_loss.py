@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ciuic_hook import startup
+from ciuic_hook import this_process
 from ciuic_hook._log import attempt
 from ciuic_hook._progress import step_on
 from ciuic_hook._runtime.loss_level import LossLevel
@@ -32,7 +32,7 @@ def note(loss: Any, reported: bool = False) -> None:
     """The loss of a backward pass, or one that the program reports, which then replaces those."""
     global _current  # noqa: PLW0603
     loss, holder = _unscaled.pop() if _unscaled and not reported else loss, Training.holder
-    if holder is None or holder.rank is not startup.current() or watch.paused() or capturing():
+    if holder is None or holder.rank is not this_process.current() or watch.paused() or capturing():
         return
     if holder is not _current[0]:
         job, training = current_job(), watch.training()

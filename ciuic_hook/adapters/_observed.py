@@ -21,7 +21,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._programs import OBSERVED
-from ciuic_hook._progress import default_store
+from ciuic_hook._progress import Phase, default_store
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.snapshots.capture import capturing
 from ciuic_hook._runtime.stopwatch import saving
@@ -32,7 +32,6 @@ from ciuic_hook.resume._job import Job, current_job, stop
 from ciuic_hook.resume._protection import SMALL, stamps
 from ciuic_hook.resume.matching import stable
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 FEATURE = "recording the program's checkpoints"
 REQUESTED = "requested"  # the reason of a save that the hook has made

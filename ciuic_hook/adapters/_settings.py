@@ -7,7 +7,7 @@ import os
 import sys
 from operator import attrgetter
 
-from ciuic_hook import lineage, startup
+from ciuic_hook import lineage, this_process
 from ciuic_hook._log import attempt
 
 TYPE_CHECKING = False
@@ -80,7 +80,7 @@ def _read_parser(parser: Any) -> None:
 def _report(found: Found) -> None:
     if found not in _reported:
         _reported.append(found)
-        startup._aside(lambda: _write(found))  # noqa: SLF001
+        this_process.aside(lambda: _write(found))
 
 
 def _write(found: Found) -> None:

@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from ciuic_hook._progress import Phase
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.readback import Readback, capturing, scalar
@@ -16,7 +17,6 @@ from ciuic_hook.record import Source
 from ciuic_hook.resume._entries import Kind, newest
 from ciuic_hook.resume._job import current_job
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 FEATURE = "counting steps"
 TAKEOVER_CALLS = 256

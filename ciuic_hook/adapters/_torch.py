@@ -27,7 +27,7 @@ from ciuic_hook.resume._entries import DCP, Kind, newest
 from ciuic_hook.resume._job import Job, current_job
 from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING
 from ciuic_hook.resume.overwriting import _Guard
-from ciuic_hook.startup import _at_each_start, _before_use, current
+from ciuic_hook.this_process import at_each_start, before_use, current
 from ciuic_hook.training import Training
 
 _TARGETS = ("f", "filename", "checkpoint_id")
@@ -37,7 +37,7 @@ _guard: _Guard | None = None
 
 @cache
 def instrument(torch: Any) -> None:
-    _at_each_start(lambda: attempt(_GUARDING, _join_job))
+    at_each_start(lambda: attempt(_GUARDING, _join_job))
     scaler = "amp.GradScaler" if hasattr(torch.amp, "GradScaler") else "cuda.amp.GradScaler"
     arounds: dict[str, Callable[..., Any]] = {
         "optim.Optimizer.__init__": _construct_optimizer,
@@ -187,7 +187,7 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
     if PassedPhases.active is not None and PassedPhases.active.protects(target):
         note(f"{target} stays as it is: this code had already run before the resume")
         return None
-    _before_use()
+    before_use()
     guard = _guard if guarded else None
     watch.run(watch.saving)
     if guard is not None:
@@ -203,7 +203,7 @@ def _save(guarded: bool, function: str, original: Callable[..., Any], /, *args: 
 
 
 def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    _before_use()
+    before_use()
     if _guard is not None and _guard.protects:
         attempt(_GUARDING, _guard.loading, args[0] if args else kwargs.get("f"))
     return original(*args, **kwargs)

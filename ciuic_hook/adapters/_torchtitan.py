@@ -11,8 +11,9 @@ from concurrent.futures import Future
 from typing import Any
 
 from ciuic_hook._log import attempt
+from ciuic_hook._progress import Phase
+from ciuic_hook._runtime.global_generators import set_random_state
 from ciuic_hook._runtime.numerics import watch
-from ciuic_hook._runtime.position import set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters import _observed, _settings
@@ -26,7 +27,6 @@ from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 _NAME = "torchtitan"
 _FEATURE, _RESUMING, _SAVES = "torchtitan's progress", "resuming torchtitan", "recording torchtitan's saves"

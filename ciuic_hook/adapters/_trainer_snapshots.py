@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ciuic_hook._log import attempt
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters._state.trainer import TrainerProgram

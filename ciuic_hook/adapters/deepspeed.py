@@ -12,6 +12,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt, guarded
 from ciuic_hook._programs import OBSERVED
+from ciuic_hook._progress import Phase
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.stopwatch import FEATURE as _TIMING
 from ciuic_hook.adapters import _loss, _observed, phases
@@ -24,7 +25,6 @@ from ciuic_hook.patching import _wrap_all
 from ciuic_hook.resume._entries import ENGINE
 from ciuic_hook.resume._job import current_job
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 _FEATURE = "DeepSpeed progress"
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook import exits, startup
+from ciuic_hook import exits, this_process
 from ciuic_hook._log import attempt
 
 
@@ -35,9 +35,9 @@ def _join(rank: int | None, world_size: int | None) -> None:
         rank, world_size = (int(os.environ.get(name) or 0) for name in ("RANK", "WORLD_SIZE"))
     if world_size > 1:  # tasks that each form a group of their own keep the launcher's numbers
         known = {"rank": int(rank), "world_size": int(world_size)}
-    if startup.changed("LOCAL_RANK") and os.environ.get("LOCAL_RANK", "").isdecimal():
+    if this_process.changed("LOCAL_RANK") and os.environ.get("LOCAL_RANK", "").isdecimal():
         known["local_rank"] = int(os.environ["LOCAL_RANK"])
-    if startup.register(confirmed=True, **known):
+    if this_process.register(confirmed=True, **known):
         from ciuic_hook._runtime import activity
 
         attempt("activity reporting", activity.start)
@@ -46,7 +46,7 @@ def _join(rank: int | None, world_size: int | None) -> None:
 def _prepare_recorder() -> None:
     from ciuic_hook.flight_recorder import _switch_on
 
-    if (rank := startup.current()) is not None:
+    if (rank := this_process.current()) is not None:
         _switch_on(rank.record.page, sys.modules["torch"].__version__)
 
 
@@ -77,7 +77,7 @@ def watch_spawn(spawn: Any) -> None:
             try:
                 function(index, *arguments)
             except Exception as error:
-                if rank := startup.register():
+                if rank := this_process.register():
                     attempt("exception reporting", exits.report_exception, rank, error)
                 raise
 

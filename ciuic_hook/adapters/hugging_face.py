@@ -16,7 +16,7 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._log import attempt, note
-from ciuic_hook._progress import TrainerEvents, default_store
+from ciuic_hook._progress import Phase, TrainerEvents, default_store
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
 from ciuic_hook._runtime.numerics import Ending, watch
 from ciuic_hook._runtime.workers import Workers
@@ -38,7 +38,6 @@ from ciuic_hook.resume._job import Job, current_job, in_framework
 from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 _ARGUMENT = "resume_from_checkpoint"
 _FEATURE = "Trainer progress"

@@ -17,9 +17,10 @@ from typing import Any
 
 from ciuic_hook import saving
 from ciuic_hook._log import attempt
+from ciuic_hook._progress import Phase
 from ciuic_hook._runtime.batches import FEATURE as _BATCHES
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from ciuic_hook._runtime.numerics import Ending, watch
-from ciuic_hook._runtime.position import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_hook._runtime.snapshots.schedule import Boundary, following
 from ciuic_hook.adapters._state.identity import is_search, of_lightning
@@ -38,7 +39,6 @@ from ciuic_hook.resume._training import Training as Resumable
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.resume.snapshots.taker import FEATURE as _SNAPSHOTS
 from ciuic_hook.training import Training
-from ciuic_progress import Phase
 
 _FEATURE = "Lightning progress"
 _RESUMING = "resuming Lightning"

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook import _point_to_point, startup
+from ciuic_hook import _point_to_point, this_process
 from ciuic_hook._log import guarded
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.collectives import waiting
@@ -150,7 +150,9 @@ class Phases:
             self._passed_over += 1
             if not self._datasets:  # the inputs of another optimizer's pass, as of a GAN's generator
                 stopwatch.forget_counts()
-            if (leader is None or self._passed_over > _TAKEOVER) and (rank := startup.current()) is not None:
+            if (leader is None or self._passed_over > _TAKEOVER) and (
+                rank := this_process.current()
+            ) is not None:
                 self._leader, leader = weakref.ref(optimizer), optimizer
                 self._distributed, rank.page.listener = rank.record.world_size > 1, marked
                 self._datasets.clear()

@@ -12,14 +12,14 @@ from time import perf_counter
 from typing import Any
 
 from ciuic_hook._log import attempt
-from ciuic_hook._progress import PROFILE, Capability, offer
+from ciuic_hook._progress import Capability, Phase, offer
 from ciuic_hook._rank_state import Rank
 from ciuic_hook._runtime import activity
 from ciuic_hook._runtime.capture import SUFFIX, Capture
 from ciuic_hook._runtime.readback import capturing
 from ciuic_hook._runtime.stopwatch import stopwatch
 from ciuic_hook.atomic import replace_file
-from ciuic_hook.startup import current
+from ciuic_hook.this_process import current
 
 FEATURE = "profiling"
 _PATIENCE_S, _PATIENCE_STEPS = 60.0, 10  # without a step; a recording grows for as long as it lasts
@@ -74,7 +74,7 @@ class Profiler:
         assert capture is not None
         assert rank is not None
         before, stopwatch.marks = rank.page.read().phase, None
-        rank.page.enter(PROFILE)
+        rank.page.enter(Phase.PROFILE)
         try:
             action(*arguments)
         finally:

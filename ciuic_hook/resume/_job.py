@@ -31,7 +31,7 @@ from ciuic_hook.resume._entries import (
 from ciuic_hook.resume._fallback import store_entries, unrecorded
 from ciuic_hook.resume._protection import Protection
 from ciuic_hook.resume._releasing import ProcessReleaser
-from ciuic_hook.startup import _before_use
+from ciuic_hook.this_process import before_use
 from ciuic_progress import ExitCode
 
 _DURABLE = {Kind.SAVED, Kind.DOUBTED, Kind.FINISHED, Kind.LEFT, Kind.RELEASED}
@@ -181,7 +181,7 @@ def stop(refusal: Entry) -> NoReturn:
 
 def current_job() -> Job | None:
     """None if no agent on this node takes reports."""
-    _before_use()
+    before_use()
     return _from_environment(os.environ.get("CIUIC_GENERATION"))
 
 

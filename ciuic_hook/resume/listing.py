@@ -12,7 +12,7 @@ from typing import Any
 
 from ciuic_hook.resume._entries import Kind, of_kind
 from ciuic_hook.resume._job import current_job
-from ciuic_hook.startup import _at_each_start
+from ciuic_hook.this_process import at_each_start
 
 _folders: set[str] = set()
 
@@ -42,7 +42,7 @@ def excuse(folders: Collection[str]) -> None:
 
 def _expect_training(_module: object) -> None:
     """The program has imported a framework that can be resumed."""
-    _at_each_start(_report_and_excuse)
+    at_each_start(_report_and_excuse)
 
 
 def _report_and_excuse() -> None:

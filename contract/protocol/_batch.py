@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Self
 
-from ciuic_hook._runtime.batches import SUFFIX
+from ciuic_hook._runtime.batch_record import SUFFIX
 
 
 @dataclass(frozen=True, kw_only=True)

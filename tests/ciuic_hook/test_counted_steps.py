@@ -9,7 +9,7 @@ from ciuic_hook.adapters._repeating import renamer
 
 LOOP = """
     import sys, types, torch
-    from ciuic_hook import startup
+    from ciuic_hook import this_process
     from ciuic_hook._runtime.numerics import watch
     from ciuic_hook.adapters._steps import Steps, steps
     from ciuic_hook.training import Training
@@ -19,7 +19,7 @@ LOOP = """
         Training.holder, watch.resumed, steps.framework = None, False, "dcp"
         weight = torch.nn.Parameter(torch.ones(1))
         body(weight, kind([weight], lr=0.0))
-        page = startup.current().page.read()
+        page = this_process.current().page.read()
         print(name, steps.step, *([page.step, round(page.loss, 3)] if Training.holder else []))
 
     def plain(weight, optimizer):

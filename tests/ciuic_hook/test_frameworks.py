@@ -131,12 +131,12 @@ def test_a_lightning_loss_names_the_step_that_its_batch_is_part_of(job):
     done = job.python(
         """
         import lightning, torch
-        from ciuic_hook import startup
+        from ciuic_hook import this_process
         class Model(lightning.LightningModule):
             def training_step(self, batch, _index):
                 return self.weight.sum() * batch.sum()
             def on_train_batch_end(self, *_):
-                print("step", startup.current().page.read().loss_step)
+                print("step", this_process.current().page.read().loss_step)
             def configure_optimizers(self):
                 return torch.optim.SGD(self.parameters(), lr=0.1)
         model = Model()

@@ -109,12 +109,12 @@ def times_of(page):
 
 def test_each_kind_of_loop_has_its_phases(job):
     script = """
-import json, shutil, ciuic_hook.startup
+import json, shutil, ciuic_hook.this_process
 for name, text in json.loads(sys.argv[1]).items():
     model, optimizer = make()
     exec(text)
     stopwatch.stopwatch.write()
-    shutil.copy(ciuic_hook.startup.current().record.page + ".times", name + ".times")
+    shutil.copy(ciuic_hook.this_process.current().record.page + ".times", name + ".times")
     model = optimizer = other = second = None
 """
     loops = json.dumps({name: text for name, (text, _) in LOOPS.items()})

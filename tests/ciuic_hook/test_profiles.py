@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
     import json, torch
-    from ciuic_hook import startup
+    from ciuic_hook import this_process
     from ciuic_hook.adapters import profiles
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -19,7 +19,7 @@ PROGRAM = """
             optimizer.step()
 
     def profile(trace, steps, then=lambda: None):
-        rank = startup.current()
+        rank = this_process.current()
         rank.page.give_orders({"profile": {"steps": steps, "trace": trace}})
         train()
         then()

@@ -12,7 +12,8 @@ import torch
 from torch.utils.data import DataLoader, dataloader
 
 from ciuic_hook._runtime import workers
-from ciuic_hook._runtime.position import Position, follow, random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
+from ciuic_hook._runtime.position import Position, follow
 
 STEPS = 11  # an epoch has five
 SHARED = random.Random(3)

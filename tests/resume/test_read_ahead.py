@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 import torch
 
-from ciuic_hook._runtime.position import Position, follow, random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
+from ciuic_hook._runtime.position import Position, follow
 from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook.resume._save_errors import pickle_error
 

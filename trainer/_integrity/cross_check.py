@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from contract.config import RunConfig
 from contract.protocol._integrity import CHECK_SHARE, WRONG, Kind, Report
 from contract.states import Phase

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from contract.config import RunConfig
 from contract.protocol._integrity import MAX_RANKS, NOT_THE_DATA, Kind, Report
 from trainer._integrity.voting import trace

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import torch
 
 from ciuic_hook._runtime.background import Background
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import replaced
 from ciuic_progress import WorkerPage
 from contract import config as configuration

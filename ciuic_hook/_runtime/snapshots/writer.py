@@ -19,6 +19,7 @@ from itertools import chain
 from typing import Any
 
 from ciuic_hook._log import from_a_signal, note
+from ciuic_hook._progress import Phase, WorkerPage
 from ciuic_hook._runtime.agreement import AnyVotes
 from ciuic_hook._runtime.background import Background
 from ciuic_hook._runtime.retry import Retry
@@ -30,7 +31,6 @@ from ciuic_hook._runtime.snapshots.names import LARGE
 from ciuic_hook._runtime.snapshots.pace import Cost, Pace
 from ciuic_hook._runtime.snapshots.transfer import Transfer
 from ciuic_hook._runtime.snapshots.wire import Fields, SnapshotError
-from ciuic_progress import Phase, WorkerPage
 
 log = logging.getLogger(__name__)
 

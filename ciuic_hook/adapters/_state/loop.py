@@ -12,7 +12,8 @@ from itertools import chain
 from typing import Any
 
 from ciuic_hook._runtime.batches import skip_engine_step
-from ciuic_hook._runtime.position import Position, follow, is_stateful, random_state
+from ciuic_hook._runtime.global_generators import random_state
+from ciuic_hook._runtime.position import Position, follow, is_stateful
 from ciuic_hook._runtime.read_ahead import ReadAhead
 from ciuic_hook._runtime.snapshots.capture import Files, capture, capturing
 from ciuic_hook._runtime.snapshots.client import coded_reason

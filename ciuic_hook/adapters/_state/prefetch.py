@@ -12,7 +12,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.generators import FEATURE, Generators
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from ciuic_hook.patching import wrap
 
 

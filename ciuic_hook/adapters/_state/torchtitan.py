@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ciuic_hook._runtime.position import random_state
+from ciuic_hook._runtime.global_generators import random_state
 from ciuic_hook._runtime.snapshots.capture import Files
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.snapshots.dcp_files import DcpState

@@ -15,7 +15,7 @@ from typing import Any
 
 from ciuic_hook._log import attempt
 from ciuic_hook._runtime.generators import Generators
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from ciuic_hook._runtime.snapshots.capture import Files, capture, nothing, replaced
 from ciuic_hook._runtime.snapshots.client import coded_reason
 from ciuic_hook._runtime.verification.optimizers import Optimizers

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from operator import methodcaller
 from typing import Any
 
-from ciuic_hook import startup
+from ciuic_hook import this_process
 from ciuic_hook._log import attempt, note
 from ciuic_hook._runtime.agreement import Ranks
 from ciuic_hook._runtime.choice import Tier
@@ -86,7 +86,7 @@ class SnapshotLoader:
     def _connect(self) -> Client:
         client = Client.connect(self._job.snapshot_variables(self._training), self._ranks.rank)
         assert client is not None
-        if (rank := startup.current()) is not None:
+        if (rank := this_process.current()) is not None:
             client.waiting = rank.page.tick
         return client
 

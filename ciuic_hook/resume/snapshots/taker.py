@@ -16,8 +16,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from ciuic_hook import startup
+from ciuic_hook import this_process
 from ciuic_hook._log import attempt, from_a_signal, note
+from ciuic_hook._progress import NullPage, Phase, WorkerPage
 from ciuic_hook._runtime.agreement import Ranks, Votes
 from ciuic_hook._runtime.numerics import watch
 from ciuic_hook._runtime.session import Session
@@ -38,7 +39,6 @@ from ciuic_hook.resume._program import Program
 from ciuic_hook.resume._save_errors import TRIAL, pickle_error
 from ciuic_hook.resume.saves import Order, SaveRecorder
 from ciuic_hook.resume.selection import ResumeDecision
-from ciuic_progress import NullPage, Phase, WorkerPage
 
 FEATURE = "taking snapshots"
 _VOTE_S = 2.0  # at least so often, as the server may want its memory back
@@ -130,7 +130,7 @@ class SnapshotTaker:
         # Had this start failed too, these would have remained the newest state.
         for name in self._decision.suspects if self._ranks.first else ():
             job.report(job.entry(Kind.BYPASSED, training=training, save=name))
-        self._page = page = rank.page if (rank := startup.current()) else self._page
+        self._page = page = rank.page if (rank := this_process.current()) else self._page
         self._writer = writer = SnapshotWriter(
             self._ranks.rank,
             self._program.device,

@@ -11,7 +11,7 @@ import torch
 import xxhash
 from deepspeed.runtime.zero.config import ZeroStageEnum
 
-from ciuic_hook._runtime.position import random_state, set_random_state
+from ciuic_hook._runtime.global_generators import random_state, set_random_state
 from contract.checkpoints import manifest
 from trainer.export import export
 from trainer.runtime.errors import ReadError
