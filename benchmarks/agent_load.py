@@ -13,12 +13,12 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
-from contract.layout import RunDir
-from contract.protocol._peers import SummaryFiles
-from contract.protocol.control import Control, Go, create_go, write_control
-from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode, read_beat
-from contract.states import AgentPhase, ControlPhase
-from slurm.agent._inbox import Inbox
+from ciuic.agent.inbox import Inbox
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.control import Control, Go, create_go, write_control
+from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode, read_beat
+from ciuic.formats.protocol.peers import SummaryFiles
+from ciuic.states import AgentPhase, ControlPhase
 from tests.waiting import wait_for
 
 TRAINING_S = 20

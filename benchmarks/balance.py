@@ -26,8 +26,8 @@ sys.path.insert(
 
 from benchmarks.document import put
 from benchmarks.throttle import slowed
-from contract import config as configuration
-from contract.messages import restore_codes
+from ciuic import config as configuration
+from ciuic.messages import restore_codes
 
 HERE = Path(__file__).resolve().parents[1]
 STEPS, LAST = 60, 20  # the last ones are measured: by then the plan has settled
@@ -74,7 +74,7 @@ def trained(adaptive: str, ranks: int, factor: float, directory: Path) -> list[d
     common = {"WORLD_SIZE": ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "OMP_NUM_THREADS": 1}
     workers = [
         subprocess.Popen(
-            [sys.executable, "-P", "-m", "trainer", "--config", str(recipe), "--run-dir", str(run)],
+            [sys.executable, "-P", "-m", "ciuic.trainer", "--config", str(recipe), "--run-dir", str(run)],
             env={
                 **os.environ,
                 **{k: str(v) for k, v in common.items()},
@@ -123,13 +123,13 @@ def speed(rows: list[dict[str, object]]) -> float:
 def measuring_cost() -> float:
     """Seconds of the controller and the exchange of figures, per step of two ranks whose plan never changes."""
     code = """
-import time, torch, trainer.preload, os, sys
+import time, torch, ciuic.trainer.preload, os, sys
 from pathlib import Path
-from contract.config.sections.batch import Batch
-from trainer.batch.control import BatchControl
-from trainer.batch.measure import Phases
-from trainer.runtime.distributed import Ranks
-from trainer.runtime.worker import worker_from_environment
+from ciuic.config.sections.batch import Batch
+from ciuic.trainer.batch.control import BatchControl
+from ciuic.trainer.batch.measure import Phases
+from ciuic.trainer.runtime.distributed import Ranks
+from ciuic.trainer.runtime.worker import worker_from_environment
 ranks = Ranks(worker_from_environment(os.environ, Path(sys.argv[1])), accelerator="cpu", timeout_s=60, patience_s=60)
 control = BatchControl(Batch(adaptive="balance"), ranks, Phases(torch.device("cpu")), lambda size: None)
 for number in range(1200):

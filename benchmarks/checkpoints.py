@@ -67,7 +67,7 @@ def timed(work) -> float:
 
 def recipe(way: str, hidden: int):
     """The configuration of one way and size."""
-    from contract.config import parse
+    from ciuic.config import parse
 
     value = {
         "run": {"steps": 10_000},
@@ -98,13 +98,13 @@ class Training:
     def __init__(self, config, place: Path) -> None:
         import torch
 
-        from contract.layout import RunDir
-        from trainer.engine import build_engine, deepspeed_config
-        from trainer.modeling.build import architecture, build_model
-        from trainer.optim.grad_clip import Watch
-        from trainer.optim.param_groups import Layout, groups_of
-        from trainer.runtime.distributed import Ranks
-        from trainer.runtime.worker import worker_from_environment
+        from ciuic.formats.layout import RunDir
+        from ciuic.trainer.engine import build_engine, deepspeed_config
+        from ciuic.trainer.modeling.build import architecture, build_model
+        from ciuic.trainer.optim.grad_clip import Watch
+        from ciuic.trainer.optim.param_groups import Layout, groups_of
+        from ciuic.trainer.runtime.distributed import Ranks
+        from ciuic.trainer.runtime.worker import worker_from_environment
 
         self.config, self.run = config, RunDir(path=place)
         self.run.checkpoints.mkdir(parents=True)
@@ -166,8 +166,8 @@ class Detached(Decoupled):
 
 class Ours(Training):
     def __init__(self, config, place: Path) -> None:
+        from ciuic.trainer.checkpointing.manager import Checkpoints
         from ciuic_progress import NullPage
-        from trainer.checkpointing.manager import Checkpoints
 
         super().__init__(config, place)
         self.checkpoints = Checkpoints(config, self.worker, self.ranks, NullPage())
@@ -178,8 +178,8 @@ class Ours(Training):
         self.checkpoints.look(self.checkpoints.wishes())
 
     def save(self, number: int) -> None:
-        from trainer.runtime.progress import Progress
-        from trainer.step import Wishes
+        from ciuic.trainer.runtime.progress import Progress
+        from ciuic.trainer.step import Wishes
 
         self.started = time.time()
         progress = Progress(step=number + 1)
@@ -190,14 +190,14 @@ class Ours(Training):
         return self.checkpoints.wishes().saving
 
     def complete_s(self, stood_s: float) -> float:  # noqa: ARG002 - the manifest tells
-        from contract.checkpoints import manifest
+        from ciuic.formats.checkpoints import manifest
 
         return manifest.decode((self.newest / manifest.NAME).read_bytes()).saved_at - self.started
 
     def load(self) -> None:
-        from contract.checkpoints import manifest
-        from trainer.checkpointing.resume import ResumePoint
-        from trainer.runtime.progress import Progress
+        from ciuic.formats.checkpoints import manifest
+        from ciuic.trainer.checkpointing.resume import ResumePoint
+        from ciuic.trainer.runtime.progress import Progress
 
         if not manifest.examine(self.newest, deep=True).valid:
             raise SystemExit("what was saved is not valid")
@@ -229,7 +229,7 @@ def detached(value):
 
 def one(way: str, hidden: int, saves: int, place: Path) -> Measured:
     """Measure one way in this process."""
-    import trainer.preload  # noqa: F401
+    import ciuic.trainer.preload  # noqa: F401
 
     training = WAYS[way](recipe(way, hidden), place)
     step_s = statistics.median(timed(training.step) for _ in range(STEPS_BETWEEN + 2))

@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 
 from benchmarks.document import put
 from benchmarks.runs import CIUIC
-from contract.layout import RunDir
+from ciuic.formats.layout import RunDir
 
 IMPORTS = "import typer, rich, pydantic"
 PROGRAM = "open('step-1.json', 'w').write('[1]'); print('step 1 loss 3.0')"

@@ -18,9 +18,9 @@ HERE = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(HERE))
 
 from benchmarks.document import put  # noqa: E402
-from contract import config as configuration  # noqa: E402
-from contract.layout import RunDir  # noqa: E402
-from contract.protocol.metrics import merged  # noqa: E402
+from ciuic import config as configuration  # noqa: E402
+from ciuic.formats.layout import RunDir  # noqa: E402
+from ciuic.formats.protocol.metrics import merged  # noqa: E402
 
 
 def measure(stage: int, steps: int, folder: Path) -> str:

@@ -11,7 +11,7 @@ from statistics import mean
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from ciuic_hook._runtime.snapshots.pace import snapshot_interval
+from ciuic_hook.shared.snapshots.pace import snapshot_interval
 
 DAY_S = 86400.0
 RATES = {"20 min": 1200.0, "3 h": 10800.0, "1 day": DAY_S, "never": math.inf}

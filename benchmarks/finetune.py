@@ -85,7 +85,7 @@ def write_model(path: Path) -> None:
 
 def write_data(case: Case, count: int) -> None:
     """Conversations of one or two exchanges with log-normal lengths, as JSONL and prepared for ciuic."""
-    from trainer.cli.app import app
+    from ciuic.cli.trainer.app import app
 
     chance = random.Random(0)
 
@@ -104,7 +104,7 @@ def write_data(case: Case, count: int) -> None:
 
 def config_of(case: Case) -> Any:
     """The recipe of this case, with TRL's optimizer settings."""
-    from contract.config import parse
+    from ciuic.config import parse
 
     batch = {"global_batch_size": ACCUMULATION, "micro_batch_size": 1, "sequence_length": case.length}
     recipe = {
@@ -126,10 +126,10 @@ def config_of(case: Case) -> Any:
 
 def ciuic(case: Case) -> list[Step]:
     """The trainer as a worker runs it; a step ends when its metrics are written."""
-    from contract.config import dump
-    from trainer import preload  # noqa: F401
-    from trainer.main import main as train
-    from trainer.metrics import Metrics
+    from ciuic.config import dump
+    from ciuic.trainer import preload  # noqa: F401
+    from ciuic.trainer.main import main as train
+    from ciuic.trainer.metrics import Metrics
 
     steps: list[Step] = []
     write = Metrics.write

@@ -27,7 +27,7 @@ def main() -> int:
         client.send_heartbeat()
 
     WorkerPage.report = report  # type: ignore[method-assign]
-    from trainer.main import main as train
+    from ciuic.trainer.main import main as train
 
     return train()
 
@@ -36,4 +36,4 @@ if __name__ == "__main__":
     code = main()
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)  # as trainer/__main__.py
+    os._exit(code)  # as trainer/ciuic/trainer/__main__.py

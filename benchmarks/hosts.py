@@ -20,7 +20,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.cluster.site.build import SiteError
 from tests.hosts.build import Image
 from tests.hosts.cluster import CACHE, NODES, PYTHON, SOURCE, Hosts, running

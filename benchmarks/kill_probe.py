@@ -23,18 +23,18 @@ def _show(folder: str, phase: str, owner: Any, *names: str) -> None:
 
 
 def in_worker(folder: str) -> None:
-    import trainer.preload  # noqa: F401
-    from trainer.checkpointing.manager import Checkpoints
-    from trainer.checkpointing.memory.snapshots import Snapshots
+    import ciuic.trainer.preload  # noqa: F401
+    from ciuic.trainer.checkpointing.manager import Checkpoints
+    from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
 
     _show(folder, "snapshot", Snapshots, "_write")
     _show(folder, "restore", Checkpoints, "_load_same")
 
 
 def in_server(folder: str) -> None:
-    from slurm.agent.snapshots.replication import Replication
-    from slurm.agent.snapshots.restoring import Restoring
-    from slurm.agent.snapshots.writing import Writing
+    from ciuic.agent.snapshots.replication import Replication
+    from ciuic.agent.snapshots.restoring import Restoring
+    from ciuic.agent.snapshots.writing import Writing
 
     _show(folder, "snapshot", Writing, "_hash")
     _show(folder, "replication", Replication, "_transfer", "_receive")

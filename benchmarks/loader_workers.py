@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, dataloader
 
 from benchmarks.document import put
 from benchmarks.hook import in_turns, median_with_interval
-from ciuic_hook._runtime import workers
+from ciuic_hook.runtime import workers
 
 SAMPLES = {"512 numbers": ((512,), 300), "a 224 × 224 image": ((3, 224, 224), 30)}  # and batches in a pass
 MALLOC = {-1: 1 << 30, -3: 32 << 20}  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD

@@ -43,8 +43,8 @@ def write_models(folder: Path, layers: int, copies: int) -> None:
     import torch
     from safetensors.torch import save_file
 
-    from trainer.modeling.build import build_model, config_class
-    from trainer.reshape.hub import parts
+    from ciuic.trainer.modeling.build import build_model, config_class
+    from ciuic.trainer.reshape.hub import parts
 
     config = config_class("deepseek_v3")(**SHAPE, num_hidden_layers=layers)
     plain, quantized = {}, {}
@@ -68,9 +68,9 @@ def load_on_rank(rank: int, size: int, loader: str, models: Path, results: Path)
     from transformers import AutoConfig, AutoModelForCausalLM
     from transformers.integrations import HfDeepSpeedConfig
 
-    from trainer.modeling.build import build_model
-    from trainer.modeling.hf_weights import Published
-    from trainer.runtime.channel import Channel
+    from ciuic.trainer.modeling.build import build_model
+    from ciuic.trainer.modeling.hf_weights import Published
+    from ciuic.trainer.runtime.channel import Channel
 
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
     torch.distributed.init_process_group("gloo", (results / "store").as_uri(), rank=rank, world_size=size)
@@ -129,7 +129,7 @@ def main() -> None:
     parser.add_argument("--no-write", action="store_true", help="leave docs/benchmarks.md unchanged")
     options = parser.parse_args()
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
-    from trainer import preload  # noqa: F401 - first: quiet imports, no device claimed
+    from ciuic.trainer import preload  # noqa: F401 - first: quiet imports, no device claimed
 
     sizes = [int(size) for size in options.ranks.split(",")]
     with tempfile.TemporaryDirectory() as folder:

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 
 from benchmarks import runs
 from benchmarks.document import put
-from contract.layout import RunDir
+from ciuic.formats.layout import RunDir
 
 MESSAGE_MIB = 8
 CALLS = 100

@@ -42,7 +42,7 @@ BUILT = {"whole (ZeRO 2)": {"zero_stage": 2}, "sharded (ZeRO 3)": {"zero_stage":
 
 def config_of(data: Path, steps: int, zero: dict[str, Any], *, built: bool) -> Any:
     """The run of one arm: the 100m preset with a vocabulary that makes it so; to train, three of its layers."""
-    from contract import config as configuration
+    from ciuic import config as configuration
 
     value = {
         "run": {"steps": steps},
@@ -68,17 +68,17 @@ def memory(key: str) -> float:
 
 def run_arm(zero: dict[str, Any], data: Path, steps: int, *, built: bool) -> dict[str, Any]:
     """In each rank's own process."""
-    from trainer import preload  # noqa: F401 - first: quiet imports, no device claimed
+    from ciuic.trainer import preload  # noqa: F401 - first: quiet imports, no device claimed
 
     config = config_of(data, steps, zero, built=built)
+    from ciuic.formats.layout import RunDir
+    from ciuic.trainer import assembly
+    from ciuic.trainer.batch.clock import NoClock
+    from ciuic.trainer.modeling.build import build_model
+    from ciuic.trainer.runtime.distributed import Ranks
+    from ciuic.trainer.runtime.stop import install
+    from ciuic.trainer.runtime.worker import worker_from_environment
     from ciuic_progress import WorkerPage
-    from contract.layout import RunDir
-    from trainer import assembly
-    from trainer.batch.clock import NoClock
-    from trainer.modeling.build import build_model
-    from trainer.runtime.distributed import Ranks
-    from trainer.runtime.stop import install
-    from trainer.runtime.worker import worker_from_environment
 
     run = RunDir(path=data.parent / f"run-{os.environ['MASTER_PORT']}")
     worker = worker_from_environment(os.environ, run.path)
@@ -215,8 +215,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         found = run_arm(given.arm, given.data, given.steps, built=given.built)
         print("\n" + json.dumps(found), flush=True)
         os._exit(0)  # no orderly end of process groups
-    from trainer.data.preparation import pipeline
-    from trainer.data.preparation.settings import Options, Recipe
+    from ciuic.trainer.data.preparation import pipeline
+    from ciuic.trainer.data.preparation.settings import Options, Recipe
 
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder) / "tokens"

@@ -27,9 +27,9 @@ sys.path.insert(
 )  # the server is the tests', which nobody installs
 
 from benchmarks.document import put
-from contract.checkpoints.manifest import Manifest, Shard, digest_file, examine, publish
-from contract.config import RunConfig, dump
-from contract.layout import RunDir
+from ciuic.config import RunConfig, dump
+from ciuic.formats.checkpoints.manifest import Manifest, Shard, digest_file, examine, publish
+from ciuic.formats.layout import RunDir
 from tests.storage import CREDENTIALS, server
 
 HERE = Path(__file__).resolve().parents[1]
@@ -38,11 +38,11 @@ LOWEST = ("nice", "-n", "19", "ionice", "-c", "3")
 RESTORE = """
 import os, sys, time
 from pathlib import Path
-from contract.config import read_resolved
-from contract.copies.fetch import fetch
-from contract.copies.rate_limit import Pace
-from contract.copies.target import Kind, open_store
-from contract.layout import RunDir
+from ciuic.config import read_resolved
+from ciuic.replicas.fetch import fetch
+from ciuic.replicas.rate_limit import Pace
+from ciuic.replicas.target import Kind, open_store
+from ciuic.formats.layout import RunDir
 run = RunDir(path=Path(sys.argv[1]))
 store = open_store(read_resolved(run.config), Kind.MIRROR, run.run_id, os.environ)
 pace = Pace(0.0, clock=time.monotonic, wait=time.sleep)
@@ -121,7 +121,7 @@ def run_all(aws: str, endpoint: str, folder: Path, megabytes: int, tries: int) -
     ours, theirs, fetched = "s3://bucket/ours/bench/", "s3://bucket/aws/", folder / "fetched"
     python = [sys.executable, "-P"]
     up = [
-        [*python, "-m", "supervisor.copies", str(run.path), "mirror", "1", "0"],
+        [*python, "-m", "ciuic.supervisor.replication", str(run.path), "mirror", "1", "0"],
         [*LOWEST, *client, "cp", "--recursive", str(directory), theirs],
     ]
     down = [

@@ -23,11 +23,11 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from tests.slurm.conftest import config_of
-from tests.slurm.node.spaces import agents, ip
+from tests.node.spaces import agents, ip
+from tests.trials import config_of
 
 SIZES = (1 << 20, 16 << 20)
-MEASURE = [sys.executable, "-P", "-m", "trainer.measure.collectives", "gloo", "1.0", "all-reduce"]
+MEASURE = [sys.executable, "-P", "-m", "ciuic.trainer.measure.collectives", "gloo", "1.0", "all-reduce"]
 # (rate of the link over which the default route leads, of the other one), Mb/s
 CASES = ((100, 1000), (770, 1000), (1000, 1000))
 

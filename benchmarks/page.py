@@ -31,10 +31,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 
 from benchmarks.document import put
 from benchmarks.supervisor import Field, Running, one_round
-from supervisor.adapters.leadership import take
-from supervisor.adapters.queues import Queues
-from supervisor.dashboard.auth import Door, Place
-from supervisor.service.daemon import Daemon, Options
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.adapters.queues import Queues
+from ciuic.supervisor.dashboard.auth import Door, Place
+from ciuic.supervisor.service.daemon import Daemon, Options
 
 ROWS = {
     "one run, one node × 8 ranks": (1, 1, "r-0"),

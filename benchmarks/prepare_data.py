@@ -42,10 +42,10 @@ class Result:
 
 
 def passages():
-    from trainer.data.ingest.discovery import Inventory, standard_library
-    from trainer.data.ingest.records import Reader
-    from trainer.data.preparation.plan import Plan
-    from trainer.data.preparation.settings import Recipe
+    from ciuic.trainer.data.ingest.discovery import Inventory, standard_library
+    from ciuic.trainer.data.ingest.records import Reader
+    from ciuic.trainer.data.preparation.plan import Plan
+    from ciuic.trainer.data.preparation.settings import Recipe
 
     reader = Reader()
     plan = Plan(Inventory([standard_library()], reader).files, reader, Recipe(cap_bytes=20_000_000))
@@ -150,7 +150,7 @@ def row(label, megabytes, name, result, ratio=""):
 
 
 def table(folder, arguments):
-    from trainer.data.tokenizer import BpeTokenizer
+    from ciuic.trainer.data.tokenizer import BpeTokenizer
 
     texts, model = passages(), arguments.tokenizer or folder / "bpe.json"
     if not arguments.tokenizer:

@@ -31,15 +31,15 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 from benchmarks import runs
 from benchmarks.document import put
 from benchmarks.runs import Generation, Supervised, generations, newest_step, rows
+from ciuic.agent.workers.progress_records import pages_of
+from ciuic.formats.checkpoints.manifest import directories, examine
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.control import read_control
+from ciuic.slurm.scheduler.queue import read_beats
+from ciuic.states import ControlPhase
 from ciuic_progress import WorkerPage
-from contract.checkpoints.manifest import directories, examine
-from contract.layout import RunDir
-from contract.protocol.control import read_control
-from contract.states import ControlPhase
-from slurm.agent.workers.progress_records import pages_of
-from slurm.scheduler.queue import read_beats
 
-SERVER = "slurm.agent.snapshots.server"
+SERVER = "ciuic.agent.snapshots.server"
 SHAPES = {1: (3, 1), 2: (2, 2), 3: (2, 1)}  # ZeRO stage → nodes, ranks on each
 VICTIMS = {"rank": 3, "server": 1, "node": 1}  # weights
 PHASES = ("snapshot", "replication", "restore")
@@ -225,7 +225,7 @@ def tensors(value: Any, name: str) -> Iterator[tuple[str, bytes]]:
 
 def final_state(run: RunDir, step: int) -> dict[str, bytes]:
     """Every tensor of the checkpoint of this step: weights, optimizer and random generators."""
-    from trainer.runtime.safe_load import safe_load
+    from ciuic.trainer.runtime.safe_load import safe_load
 
     saved = (found for entry in directories(run) if (found := examine(entry, deep=True)).valid)
     path = next((found.path for found in saved if found.step == step), None)
@@ -281,7 +281,7 @@ def trial(stage: int, kills: Sequence[Kill], folder: Path, extra: Sequence[str] 
     markers.mkdir(parents=True)
     probes = {
         word: f"from benchmarks import kill_probe; kill_probe.{name}({str(markers)!r})"
-        for word, name in (("trainer.preload", "in_worker"), (SERVER, "in_server"))
+        for word, name in (("ciuic.trainer.preload", "in_worker"), (SERVER, "in_server"))
     }
     disturbed = (*settings, "job.spare_nodes=2", "checkpoint.memory_interval_steps=1")
     with runs.supervised(folder / "killed", disturbed, probes) as launched:

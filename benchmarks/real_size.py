@@ -35,7 +35,7 @@ from benchmarks.runs import Launched, Supervised, newest_step, rows
 from benchmarks.turns import Processes, SideBySide, Turns
 from benchmarks.unchanged.lost_time import NVIDIA, PLAIN
 from benchmarks.unchanged.stock import SCRIPT, TORCHRUN, Training
-from contract.snapshots.report import snapshot_report
+from ciuic.formats.snapshots.report import snapshot_report
 
 COMMAND = "python -P benchmarks/real_size.py"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -25,11 +25,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 from benchmarks import runs
 from benchmarks.document import put
 from benchmarks.runs import Launched, generations, newest_step, wait
-from contract.checkpoints.manifest import directories, examine
-from contract.journaling._events import Judged
-from contract.journaling.journal import JournalReader
-from contract.layout import RunDir
-from contract.protocol.evidence import read_evidence
+from ciuic.formats.checkpoints.manifest import directories, examine
+from ciuic.formats.journal.events import Judged
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.evidence import read_evidence
 
 GIVE_UP_S = 60.0
 TIMEOUTS = (

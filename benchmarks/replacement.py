@@ -23,10 +23,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 from benchmarks.document import put
 from benchmarks.measurement import spread
 from benchmarks.runs import CIUIC
-from contract._run_id import supervisor_root
-from contract.journaling import _events as ev
-from contract.protocol.control import read_control
-from supervisor.adapters.leadership import read_holder
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.run_id import supervisor_root
+from ciuic.supervisor.adapters.leadership import read_holder
 from tests.harness.containers import Container
 from tests.harness.gates import Gate
 from tests.harness.harness import Harness

@@ -23,9 +23,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from contract.checkpoints.manifest import directories
-from contract.config import dump, load
-from contract.layout import RunDir
+from ciuic.config import dump, load
+from ciuic.formats.checkpoints.manifest import directories
+from ciuic.formats.layout import RunDir
 from tests.ports import free_port
 
 HERE = Path(__file__).resolve().parent.parent
@@ -71,7 +71,7 @@ def measure(row: Row, place: Path, tries: int) -> None:
     """Write once with one rank, then go on with two, `tries` times each way."""
     source, recipe = place / "source", place / "recipe.toml"
     keys = [*SETTINGS, "precision.dtype=bf16", f"deepspeed.zero_stage={row.stage}"]
-    trainer = ["-P", "-m", "trainer", "--config", str(recipe), "--run-dir"]
+    trainer = ["-P", "-m", "ciuic.trainer", "--config", str(recipe), "--run-dir"]
     recipe.write_text(dump(load(HERE / "configs" / "tiny-local.toml", [*keys, "job.ranks_per_node=1"])))
     run([sys.executable, *trainer, str(source)])
     checkpoint = directories(RunDir(path=source))[0]

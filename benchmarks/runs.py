@@ -13,12 +13,12 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from contract.config import dump, load
-from contract.config.sections.alerts import Alerts
-from contract.journaling._events import StateChanged
-from contract.journaling.journal import JournalReader
-from contract.layout import Root, RunDir, parse_metrics_name
-from contract.protocol.heartbeat import Beat, read_beat
+from ciuic.config import dump, load
+from ciuic.config.sections.alerts import Alerts
+from ciuic.formats.journal.events import StateChanged
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.layout import Root, RunDir, parse_metrics_name
+from ciuic.formats.protocol.heartbeat import Beat, read_beat
 
 HERE = Path(__file__).resolve().parent.parent
 RECIPE = HERE / "configs" / "tiny-local.toml"
@@ -225,7 +225,7 @@ def torchrun(restarts: int) -> list[str]:
     """`torchrun --max-restarts`: its workers resume from the newest checkpoint."""
     return [
         sys.executable, "-P", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2",
-        f"--max-restarts={restarts}", "-m", "trainer",
+        f"--max-restarts={restarts}", "-m", "ciuic.trainer",
     ]  # fmt: skip
 
 

@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.document import put
 from benchmarks.runs import CIUIC
-from contract.config.sections.alerts import Alerts
+from ciuic.config.sections.alerts import Alerts
 
 # The script's last lines only time the hook, if there is one. Arguments: hidden size, layers, steps, and the step of its death.
 # On several ranks it uses FSDP2.
@@ -45,8 +45,8 @@ def timed(owner, name, record):
     setattr(owner, name, wrapper)
 
 
-if hook := sys.modules.get("ciuic_hook.resume._training"):
-    writer = sys.modules["ciuic_hook._runtime.snapshots.writer"]
+if hook := sys.modules.get("ciuic_hook.resume.coordinator"):
+    writer = sys.modules["ciuic_hook.shared.snapshots.writer"]
     writer.has_free_core, writer._BUFFERS_WAIT_S = lambda _: False, 60  # so that the stall is the whole copy
     take = hook.SnapshotTaker._take
 

@@ -36,7 +36,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 
 from benchmarks import runs
 from benchmarks.document import put
-from contract.config.sections.alerts import Alerts
+from ciuic.config.sections.alerts import Alerts
 
 PROGRAM = str(Path(__file__).resolve().with_name("slow_program.py"))
 TOOLS = {"ciuic": "ciuic", "traceml": "TraceML"}

@@ -31,9 +31,9 @@ sys.path.insert(
 import pytest
 
 from benchmarks.document import put
-from contract.config import RunConfig, parse
-from contract.journaling import _events as ev
-from contract.layout import RunDir
+from ciuic.config import RunConfig, parse
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
 from tests.cluster import faults
 from tests.cluster.conftest import KEY, Field, events, newest
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs

@@ -22,13 +22,13 @@ from typing import Any
 import torch
 from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchCheckpointEngine
 
-from ciuic_hook._runtime.snapshots import writer
-from trainer.checkpointing import resume
-from trainer.checkpointing.manager import Checkpoints
-from trainer.checkpointing.memory.reader import detach_optimizer
-from trainer.checkpointing.memory.snapshots import Snapshots
-from trainer.loop import Training
-from trainer.reshape.partitions import inner_optimizer
+from ciuic.trainer.checkpointing import resume
+from ciuic.trainer.checkpointing.manager import Checkpoints
+from ciuic.trainer.checkpointing.memory.reader import detach_optimizer
+from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic.trainer.loop import Training
+from ciuic.trainer.reshape.partitions import inner_optimizer
+from ciuic_hook.shared.snapshots import writer
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 

@@ -109,9 +109,9 @@ def dlrover_saver(venv: Path, folder: Path) -> Iterator[None]:
 
 def probe_of(case: Case, folder: Path) -> dict[str, str]:
     code = f"sys.path.append({str(runs.packages(case.venv))!r}); " if case.venv else ""
-    code += "import trainer.preload; from benchmarks.snapshot_probe import install; "
+    code += "import ciuic.trainer.preload; from benchmarks.snapshot_probe import install; "
     code += f"install({case.way!r}, {str(folder)!r}, {case.saves}, {INTERVAL})"
-    return {"trainer.preload": code}
+    return {"ciuic.trainer.preload": code}
 
 
 def settings_of(case: Case, tries: int) -> tuple[str, ...]:

@@ -22,16 +22,16 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from contract.data import staged
-from contract.data.sampling import Sampler
-from contract.data.sources import FolderSource
-from contract.data.staged import Sums
-from contract.files import replace_json
-from slurm.node.stage import Stager
-from trainer.batch.plan import Plan
-from trainer.data.batches import Batches
-from trainer.data.reader import ShardReader, TokenReader
-from trainer.measure.reads import distribution, forget
+from ciuic.formats.data import staged
+from ciuic.formats.data.sampling import Sampler
+from ciuic.formats.data.staged import Sums
+from ciuic.node.stage import Stager
+from ciuic.replicas.data_sources import FolderSource
+from ciuic.system.files import replace_json
+from ciuic.trainer.batch.plan import Plan
+from ciuic.trainer.data.batches import Batches
+from ciuic.trainer.data.reader import ShardReader, TokenReader
+from ciuic.trainer.measure.reads import distribution, forget
 
 LENGTH = 4096
 

@@ -27,20 +27,20 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is not installed
 
 from benchmarks.document import put
-from contract.config import RunConfig, dump
-from contract.journaling import _events as ev
-from contract.journaling import encoding
-from contract.layout import Root, RunDir
-from contract.protocol.control import Control, write_control
-from contract.protocol.heartbeat import Beat, WorkerBeat, encode
-from contract.states import AgentPhase, ControlPhase, JobState, Phase
-from slurm.scheduler.queue import JobSeen
-from supervisor.adapters.leadership import take
-from supervisor.adapters.queues import Queues
-from supervisor.diagnose.catalogue import load
-from supervisor.diagnose.read import blocks
-from supervisor.diagnose.scan import gate_of, scan
-from supervisor.service.daemon import Daemon, Options
+from ciuic.config import RunConfig, dump
+from ciuic.formats.journal import encoding
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import Root, RunDir
+from ciuic.formats.protocol.control import Control, write_control
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, encode
+from ciuic.slurm.scheduler.queue import JobSeen
+from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.adapters.queues import Queues
+from ciuic.supervisor.diagnose.catalogue import load
+from ciuic.supervisor.diagnose.read import blocks
+from ciuic.supervisor.diagnose.scan import gate_of, scan
+from ciuic.supervisor.service.daemon import Daemon, Options
 
 RANKS = 8
 # name → runs, nodes of each, events that the journal has already

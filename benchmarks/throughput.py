@@ -70,7 +70,7 @@ def started(program: str, ranks: int, folder: Path, *, supervised: bool) -> Iter
             launched = stack.enter_context(
                 runs.supervised(folder / "runs", settings)
                 if supervised
-                else runs.under_peer([*torchrun, "-m", "trainer"], folder / "run", settings)
+                else runs.under_peer([*torchrun, "-m", "ciuic.trainer"], folder / "run", settings)
             )
         finally:
             del os.environ[MARK]

@@ -45,7 +45,7 @@ MICRO_STEPS, SAMPLES, LENGTH = 4, 2, 64
 
 def config_of(data: Path, steps: int, case: str) -> Any:
     """The run's configuration, which every arm follows."""
-    from contract import config as configuration
+    from ciuic import config as configuration
 
     real = case == "real"
     value = {
@@ -125,7 +125,7 @@ def run_arm(arm: str, case: str, config: Any, pipe: Connection, other_end: Conne
         free.bind(("127.0.0.1", 0))
         os.environ["MASTER_PORT"] = str(free.getsockname()[1])
     if arm == "counted":
-        from trainer.optim._used_parameters import install
+        from ciuic.trainer.optim.used_parameters import install
 
         install()
     {"ciuic": ours, "trainer": hugging_face}.get(arm, bare)(config, case, Marks(pipe))
@@ -133,13 +133,13 @@ def run_arm(arm: str, case: str, config: Any, pipe: Connection, other_end: Conne
 
 def ours(config: Any, case: str, marks: Marks) -> None:
     """The trainer as a run starts it; a step ends when its line of metrics is written."""
+    from ciuic.formats.layout import RunDir
+    from ciuic.trainer import assembly
+    from ciuic.trainer.metrics import Metrics
+    from ciuic.trainer.runtime.distributed import Ranks
+    from ciuic.trainer.runtime.stop import install
+    from ciuic.trainer.runtime.worker import worker_from_environment
     from ciuic_progress import WorkerPage
-    from contract.layout import RunDir
-    from trainer import assembly
-    from trainer.metrics import Metrics
-    from trainer.runtime.distributed import Ranks
-    from trainer.runtime.stop import install
-    from trainer.runtime.worker import worker_from_environment
 
     if case == "null":
         assembly.build_model = lambda shape, **_: null_model(shape)
@@ -165,10 +165,10 @@ def parts(config: Any, case: str) -> tuple[Any, Any, Any]:
     """(model, optimizer, batches) as our trainer makes them."""
     import torch
 
-    from trainer.data.batches import Batches
-    from trainer.data.corpora import open_split, order_of
-    from trainer.modeling.build import architecture, build_model
-    from trainer.optim.param_groups import Layout, for_optimizer, groups_of
+    from ciuic.trainer.data.batches import Batches
+    from ciuic.trainer.data.corpora import open_split, order_of
+    from ciuic.trainer.modeling.build import architecture, build_model
+    from ciuic.trainer.optim.param_groups import Layout, for_optimizer, groups_of
 
     reader = open_split(config, "train", None)
     shape = architecture(
@@ -200,8 +200,8 @@ def bare(config: Any, case: str, marks: Marks) -> None:
     import deepspeed
     import torch.distributed as dist
 
-    from trainer.batch.plan import configured
-    from trainer.engine import deepspeed_config
+    from ciuic.trainer.batch.plan import configured
+    from ciuic.trainer.engine import deepspeed_config
 
     model, optimizer, batches = parts(config, case)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -226,8 +226,8 @@ def hugging_face(config: Any, case: str, marks: Marks) -> None:
     import torch
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    from trainer.batch.plan import configured
-    from trainer.engine import deepspeed_config
+    from ciuic.trainer.batch.plan import configured
+    from ciuic.trainer.engine import deepspeed_config
 
     model, optimizer, batches = parts(config, case)
     settings = deepspeed_config(config, ranks=1)
@@ -385,9 +385,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parser.parse_args(arguments)
     os.environ |= {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1"}
     os.environ |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    from trainer import preload  # once for all arms
-    from trainer.data.preparation import pipeline
-    from trainer.data.preparation.settings import Options, Recipe
+    from ciuic.trainer import preload  # once for all arms
+    from ciuic.trainer.data.preparation import pipeline
+    from ciuic.trainer.data.preparation.settings import Options, Recipe
 
     arms = [arm for arm in NAMES if arm != "trainer" or not given.no_trainer]
     if "trainer" in arms:

@@ -26,16 +26,15 @@ RUN python3 -m venv /opt/ciuic \
  && /opt/ciuic/bin/pip install --no-cache-dir -c /src/constraints.txt \
       setuptools ninja torch deepspeed transformers tokenizers safetensors numpy torchao obstore
 
-COPY pyproject.toml README.md LICENSE THIRD-PARTY.md ciuic.py ciuic_bootstrap.py ciuic_progress.py /src/
-COPY ciuic_hook /src/ciuic_hook
-COPY contract /src/contract
+COPY pyproject.toml README.md LICENSE THIRD-PARTY.md /src/
+COPY src /src/src
 COPY slurm /src/slurm
 COPY supervisor /src/supervisor
 COPY trainer /src/trainer
 # No restart may compile: DeepSpeed's operators are built here, for the processor that builds. Build on a node, or on a
 # machine with an older processor of the same maker.
 RUN /opt/ciuic/bin/pip install --no-cache-dir -c /src/constraints.txt '/src[train,s3]' \
- && TORCH_EXTENSIONS_DIR=/opt/ciuic/share/ciuic/torch_extensions /opt/ciuic/bin/python -P -m trainer.ops
+ && TORCH_EXTENSIONS_DIR=/opt/ciuic/share/ciuic/torch_extensions /opt/ciuic/bin/python -P -m ciuic.trainer.ops
 
 # enroot's hooks give the devices that these name; PATH is for people who look inside.
 ENV NVIDIA_VISIBLE_DEVICES=all \

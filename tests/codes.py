@@ -1,6 +1,6 @@
 """Assertions on messages by code and arguments."""
 
-from contract.messages import Message
+from ciuic.messages import Message
 
 
 def outline(value):

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from contract.config.sections.alerts import Alerts
+from ciuic.config.sections.alerts import Alerts
 from tests.cleanup import no_descendants_left
 from tests.nvml import Gpus, library
 from tests.processes import Processes
 from tests.storage import Proxy, program, server
 
-pytest_plugins = ["tests.scheduling"]
+pytest_plugins = ["tests.scheduling", "tests.trials", "tests.supervisor.runs"]
 pytest.register_assert_rewrite("tests.harness")
 
 # Thread pools spin while they wait, which takes the CPU from the other workers' tests.

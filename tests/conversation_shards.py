@@ -6,7 +6,7 @@ import struct
 
 import xxhash
 
-from contract.config.sections.data import SUPERVISED_BIT
+from ciuic.config.sections.data import SUPERVISED_BIT
 
 VOCAB_SIZE = 257
 

@@ -4,8 +4,8 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from trainer.data.preparation import pipeline
-from trainer.data.preparation.settings import Options, Recipe
+from ciuic.trainer.data.preparation import pipeline
+from ciuic.trainer.data.preparation.settings import Options, Recipe
 
 NAMES = (
     "self", "value", "step", "rank", "node", "batch", "path", "index", "loss", "weights", "config", "tokens",

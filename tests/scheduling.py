@@ -19,16 +19,16 @@ GROUPS = (
     ("tests/end_to_end/", "tests/cluster/test_training.py::test_recovered"),  # another fork server
     ("tests/cluster/",),
     (
-        "tests/copies/",
-        "tests/slurm/node/test_stored.py",
+        "tests/replicas/",
+        "tests/node/test_stored.py",
         "tests/supervisor/service/test_mirror.py",
     ),  # one object store
 )
 # These wait for real processes, so they start before the files that only compute.
 EARLY = (
-    "tests/resume/",
+    "tests/ciuic_hook/resume/",
     "tests/chaos/",
-    "tests/supervisor/cli/",
+    "tests/cli/supervision/",
     "tests/supervisor/service/",
     "tests/supervisor/notify/",
     "tests/supervisor/adapters/",
@@ -63,7 +63,7 @@ def placement_in_shard(item: pytest.Item) -> tuple[int, str]:
     shared = {
         name for name, found in item._fixtureinfo.name2fixturedefs.items() if found[-1].scope == "module"
     }
-    return (0, path) if shared - {"cluster", "site"} or path.startswith("tests/slurm/node/") else (1, "")
+    return (0, path) if shared - {"cluster", "site"} or path.startswith("tests/node/") else (1, "")
 
 
 @pytest.hookimpl(tryfirst=True)

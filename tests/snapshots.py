@@ -7,14 +7,14 @@ import threading
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from contract.layout import RunDir
-from contract.messages import restore_codes
-from contract.protocol._peers import SERVER
-from contract.snapshots.records import SOCKET_VARIABLE
-from contract.snapshots.report import Mode, SnapshotReport
-from slurm.agent.child import Child
-from slurm.agent.snapshots._service import start_server
-from slurm.agent.snapshots.plan import Plan, Settings
+from ciuic.agent.child import Child
+from ciuic.agent.snapshots.plan import Plan, Settings
+from ciuic.agent.snapshots.service import start_server
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.peers import SERVER
+from ciuic.formats.snapshots.records import SOCKET_VARIABLE
+from ciuic.formats.snapshots.report import Mode, SnapshotReport
+from ciuic.messages import restore_codes
 from tests.waiting import wait_for
 
 

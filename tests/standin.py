@@ -53,11 +53,11 @@ import time
 import tomllib
 from pathlib import Path
 
+from ciuic.formats.checkpoints.manifest import Bounds, Manifest, Shard, candidates, digest_file, publish
+from ciuic.formats.layout import RunDir
+from ciuic.states import ExitCode, Phase
+from ciuic.system import files
 from ciuic_progress import page_from_environment
-from contract import files
-from contract.checkpoints.manifest import Bounds, Manifest, Shard, candidates, digest_file, publish
-from contract.layout import RunDir
-from contract.states import ExitCode, Phase
 
 try:
     from gate import reach
@@ -226,7 +226,7 @@ class Standin:
         self.saved_at, self.stop, self.pausable = -1, False, False
         self.reach = runpy.run_path(f"{options.gates}/gate.py")["reach"] if options.gates else reach
         self.orders_seen, self.orders_done = 0, set()
-        # Importing contract.config would triple the start-up time of every rank.
+        # Importing ciuic.config would triple the start-up time of every rank.
         config = tomllib.loads(self.run.config.read_text(encoding="utf-8"))
         self.steps = options.steps or config["run"]["steps"]
         self.interval = options.save_every or config["checkpoint"]["interval_steps"] or 100

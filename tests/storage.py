@@ -91,9 +91,9 @@ def _end_with_us() -> None:
 
 def _wait_until_ready(endpoint: str, process: subprocess.Popen, log: Path) -> None:
     """Until an object can be written: the gateway answers before the volumes are there."""
-    from contract.config.sections.copies import Mirror
-    from contract.copies.s3 import S3Store
-    from contract.copies.store import StoreError
+    from ciuic.config.sections.copies import Mirror
+    from ciuic.replicas.s3 import S3Store
+    from ciuic.replicas.store import StoreError
 
     store = S3Store("bucket", "", "probe", Mirror(endpoint=endpoint, request_timeout_s=2.0), CREDENTIALS)
     deadline = time.monotonic() + 60

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import ConfigError, parse
-from contract.config.run_config import RunConfig
-from tests.cli import run_ciuic
+from ciuic.config import ConfigError, parse
+from ciuic.config.run_config import RunConfig
+from tests.commands import run_ciuic
 
 ROOT = Path(__file__).parents[1]
 ENGLISH = re.compile(r"[a-z]{2,} [a-z]{2,} [a-z]{2,}")
@@ -26,19 +26,19 @@ def english(said: str) -> bool:
 
 # A folder stands for all modules below it.
 PLACES = (
-    "contract/config",
-    "contract/models",
-    "slurm/cli/app.py",
-    "slurm/cli/plot.py",
-    "slurm/cli/recipe_warnings.py",
-    "slurm/cli/summary.py",
-    "slurm/scheduler/find.py",
-    "slurm/scheduler/queue.py",
-    "slurm/submission/create.py",
-    "trainer/batch/fit.py",
-    "trainer/cli",
-    "trainer/data/ingest",
-    "trainer/data/preparation",
+    "src/ciuic/config",
+    "src/ciuic/config/models",
+    "src/ciuic/cli/launch/app.py",
+    "src/ciuic/cli/launch/plot.py",
+    "src/ciuic/cli/launch/recipe_warnings.py",
+    "src/ciuic/cli/launch/summary.py",
+    "slurm/ciuic/slurm/scheduler/find.py",
+    "slurm/ciuic/slurm/scheduler/queue.py",
+    "slurm/ciuic/slurm/submission/create.py",
+    "trainer/ciuic/trainer/batch/fit.py",
+    "src/ciuic/cli/trainer",
+    "trainer/ciuic/trainer/data/ingest",
+    "trainer/ciuic/trainer/data/preparation",
 )
 # Said by the command line itself (help, wrong usage), or read by machines.
 UNTOLD = {"Option", "Argument", "Typer", "BadParameter", "compile", "Field", "removesuffix"}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import RunConfig
+from ciuic.config import RunConfig
 from tests.stored.interfaces import settings
 from tools.reference import EVERYDAY, documents
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.waiting import wait_for
 
 TOKEN, ROTATED = "hf_" + "aB3" * 11, "hf_" + "zY9" * 11

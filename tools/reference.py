@@ -20,13 +20,13 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from ciuic import application
-from contract.config import RunConfig
-from contract.config._ineffective import scopes
-from contract.config.sections._scope import ALL, Scope
-from contract.config.sections.base import Section
-from contract.states import Cause
-from supervisor.core.detect.causes import _OF_THE_NODE
-from supervisor.diagnose.catalogue import Retry, load
+from ciuic.config import RunConfig
+from ciuic.config.ineffective import scopes
+from ciuic.config.sections.base import Section
+from ciuic.config.sections.scope import ALL, Scope
+from ciuic.states import Cause
+from ciuic.supervisor.core.detect.causes import _OF_THE_NODE
+from ciuic.supervisor.diagnose.catalogue import Retry, load
 
 HERE = Path(__file__).resolve().parents[1]
 _MADE = "<!-- Written by `make reference`; change the code instead. -->"

@@ -13,29 +13,32 @@ FOLDER = Path(__file__).parents[1] / "supervisor" / "schemas"
 # File name -> (command, "module:type").
 OUTPUTS = {
     # Runs
-    "checkpoints": ("ciuic checkpoints RUN --json", "supervisor.copies.listing:CheckpointsOutput"),
-    "explain": ("ciuic explain RUN --json", "supervisor.view.outputs:ExplainOutput"),
-    "export": ("ciuic export RUN --json", "supervisor.view.outputs:ExportOutput"),
-    "log-line": ("ciuic logs RUN --json: one line", "supervisor.view.outputs:LogLineOutput"),
-    "profile": ("ciuic profile RUN --json", "supervisor.cli.profile_table:ProfileOutput"),
-    "replay": ("ciuic replay JOURNAL --json", "supervisor.view.outputs:ReplayOutput"),
-    "report": ("ciuic report RUN --json", "supervisor.report.outputs:ReportOutput"),
-    "runs": ("ciuic status --json", "supervisor.view.outputs:RunsOutput"),
-    "status": ("ciuic status RUN --json", "supervisor.view.outputs:StatusOutput"),
+    "checkpoints": ("ciuic checkpoints RUN --json", "ciuic.supervisor.replication.listing:CheckpointsOutput"),
+    "explain": ("ciuic explain RUN --json", "ciuic.supervisor.view.outputs:ExplainOutput"),
+    "export": ("ciuic export RUN --json", "ciuic.supervisor.view.outputs:ExportOutput"),
+    "log-line": ("ciuic logs RUN --json: one line", "ciuic.supervisor.view.outputs:LogLineOutput"),
+    "profile": ("ciuic profile RUN --json", "ciuic.cli.supervision.profile_table:ProfileOutput"),
+    "replay": ("ciuic replay JOURNAL --json", "ciuic.supervisor.view.outputs:ReplayOutput"),
+    "report": ("ciuic report RUN --json", "ciuic.supervisor.report.outputs:ReportOutput"),
+    "runs": ("ciuic status --json", "ciuic.supervisor.view.outputs:RunsOutput"),
+    "status": ("ciuic status RUN --json", "ciuic.supervisor.view.outputs:StatusOutput"),
     # Diagnostics, simulation and benchmarks
-    "alert-test": ("ciuic alert-test --json", "supervisor.notify.probe:AlertTestJson"),
-    "bench-comm": ("ciuic bench comm --json", "slurm.cli.bench_output:CommJson"),
-    "bench-pairs": ("ciuic bench pairs --json", "slurm.cli.bench_output:PairsJson"),
-    "bench-read": ("ciuic bench read DATA --json", "slurm.cli.bench_output:ReadJson"),
-    "diagnose": ("ciuic diagnose LOG… --json", "supervisor.diagnose.verdict:DiagnosisJson"),
-    "doctor": ("ciuic doctor --json", "supervisor.doctor.finding:DoctorJson"),
-    "presets": ("ciuic simulate --list --json", "supervisor.simulate.presets:PresetsJson"),
-    "simulate": ("ciuic simulate --json", "supervisor.simulate.output:SimulationJson"),
-    "tune": ("ciuic tune --json", "slurm.node.explain:TuneJson"),
+    "alert-test": ("ciuic alert-test --json", "ciuic.supervisor.notify.probe:AlertTestJson"),
+    "bench-comm": ("ciuic bench comm --json", "ciuic.cli.launch.bench_output:CommJson"),
+    "bench-pairs": ("ciuic bench pairs --json", "ciuic.cli.launch.bench_output:PairsJson"),
+    "bench-read": ("ciuic bench read DATA --json", "ciuic.cli.launch.bench_output:ReadJson"),
+    "diagnose": ("ciuic diagnose LOG… --json", "ciuic.supervisor.diagnose.verdict:DiagnosisJson"),
+    "doctor": ("ciuic doctor --json", "ciuic.supervisor.doctor.finding:DoctorJson"),
+    "presets": ("ciuic simulate --list --json", "ciuic.supervisor.simulate.presets:PresetsJson"),
+    "simulate": ("ciuic simulate --json", "ciuic.supervisor.simulate.output:SimulationJson"),
+    "tune": ("ciuic tune --json", "ciuic.node.explain:TuneJson"),
     # Recipes and training
-    "fit": ("ciuic trainer fit CONFIG --json", "trainer.cli.fit:FitOutput"),
-    "plot": ("ciuic check CONFIG --plot --json", "contract.schedule:Curves"),
-    "prepare-data": ("ciuic trainer prepare-data DIR --json", "trainer.data.preparation.output:Prepared"),
+    "fit": ("ciuic trainer fit CONFIG --json", "ciuic.cli.trainer.fit:FitOutput"),
+    "plot": ("ciuic check CONFIG --plot --json", "ciuic.config.schedule:Curves"),
+    "prepare-data": (
+        "ciuic trainer prepare-data DIR --json",
+        "ciuic.trainer.data.preparation.output:Prepared",
+    ),
 }
 
 

@@ -75,8 +75,8 @@ echo "setup: installing pinned packages (a minute or two)"
 pip setuptools ninja torch
 { compile_imports torch._inductor.compile_fx; compile_packages "$skipped"; } &
 pip -e ".[$extras]"
-quietly "$VENV/bin/python" -P -m compileall -q ciuic*.py contract slurm supervisor trainer
-compile_imports trainer.preload &
+quietly "$VENV/bin/python" -P -m compileall -q src slurm supervisor trainer
+compile_imports ciuic.trainer.preload &
 compile_packages "$skipped" &
 if [ "$operator" ]; then
   echo "setup: building DeepSpeed's CPU operator (a minute or more; output in $log)"

@@ -74,7 +74,7 @@ def on_cuda() -> bool:
 
 def config_of(data: Path, case: Case, *, tiny: bool) -> Any:
     """One case as a run's configuration: on a GPU DeepSeek-V2-Lite's width, four layers with experts or twelve without."""
-    from contract import config as configuration
+    from ciuic import config as configuration
 
     layers = (2 if tiny else 12) if case.dense else (2 if tiny else 4)
     model: dict[str, Any] = {"preset": "tiny" if tiny else "v2-lite", "layers": layers}
@@ -106,7 +106,7 @@ def config_of(data: Path, case: Case, *, tiny: bool) -> Any:
 
 def flops_per_token(model: Any, vocabulary: int, length: int) -> float:
     """Model FLOPs of the forward and backward pass: 6 per active parameter, plus causal attention."""
-    from contract.models.size import _settings, count, head_size
+    from ciuic.config.models.size import _settings, count, head_size
 
     settings = _settings(model)
     looked_up = 0 if settings.get("tie_word_embeddings") else vocabulary * model.hidden_size
@@ -142,10 +142,10 @@ class Bench:
     """What a case's process has: the run, its ranks, and the figures of a row."""
 
     def __init__(self, case: Case, data: Path, folder: Path, *, tiny: bool) -> None:
-        from contract.layout import RunDir
-        from trainer import assembly
-        from trainer.runtime.distributed import Ranks
-        from trainer.runtime.worker import worker_from_environment
+        from ciuic.formats.layout import RunDir
+        from ciuic.trainer import assembly
+        from ciuic.trainer.runtime.distributed import Ranks
+        from ciuic.trainer.runtime.worker import worker_from_environment
 
         self.case, self.config = case, config_of(data, case, tiny=tiny)
         self.steps = min(3, case.steps) if tiny else case.steps
@@ -178,7 +178,7 @@ class Bench:
 
     def timed(self, step: Callable[[], float], count: int) -> tuple[list[float], float]:
         """Seconds of each step, and the last loss. The attention's kernels are chosen as in a run."""
-        from trainer.modeling.attention import preferred_kernels
+        from ciuic.trainer.modeling.attention import preferred_kernels
 
         seconds, loss = [], 0.0
         with preferred_kernels(self.device):
@@ -192,9 +192,9 @@ class Bench:
 
     def batches(self) -> tuple[Any, Any]:
         """The reader of the run's samples, and how a step is cut."""
-        from trainer.batch.plan import configured
-        from trainer.data.batches import Batches
-        from trainer.data.corpora import order_of
+        from ciuic.trainer.batch.plan import configured
+        from ciuic.trainer.data.batches import Batches
+        from ciuic.trainer.data.corpora import order_of
 
         reader = self.given.reader
         batches = Batches(reader, order_of(self.config, reader, ()), rank=0, device=self.device)
@@ -202,10 +202,10 @@ class Bench:
 
     def ours(self) -> tuple[Any, Callable[[], float]]:
         """(engine, one step as a run does it)."""
+        from ciuic.trainer import assembly
+        from ciuic.trainer.batch.clock import NoClock
+        from ciuic.trainer.runtime.stop import install
         from ciuic_progress import WorkerPage
-        from trainer import assembly
-        from trainer.batch.clock import NoClock
-        from trainer.runtime.stop import install
 
         page = WorkerPage.create(self.run.path / "page", rank=0)
         training, progress = assembly.assemble(self.given, self.worker, self.ranks, page, install())
@@ -221,7 +221,7 @@ class Bench:
 
     def bare(self, engine: Any) -> Callable[[], float]:
         """One step as anybody would write it with DeepSpeed alone: no checks, one read of the loss."""
-        from trainer.step import summed_loss
+        from ciuic.trainer.step import summed_loss
 
         batches, cut = self.batches()
         position = 0
@@ -262,11 +262,11 @@ def both_loops(name: str, bench: Bench) -> list[dict[str, Any]]:
 
 def eager(name: str, bench: Bench) -> list[dict[str, Any]]:
     """The bare loop with each expert asked for its tokens, one after the other."""
-    from trainer.engine import build_engine
-    from trainer.modeling.build import build_model
-    from trainer.modeling.tuning import thrifty
-    from trainer.optim.grad_clip import Watch
-    from trainer.optim.param_groups import Layout
+    from ciuic.trainer.engine import build_engine
+    from ciuic.trainer.modeling.build import build_model
+    from ciuic.trainer.modeling.tuning import thrifty
+    from ciuic.trainer.optim.grad_clip import Watch
+    from ciuic.trainer.optim.param_groups import Layout
 
     model: Any = thrifty(build_model(bench.given.shape, seed=0), bench.config.memory)
     model.set_experts_implementation("eager")
@@ -279,7 +279,7 @@ def hugging_face(name: str, bench: Bench) -> list[dict[str, Any]]:
     import torch
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    from trainer.modeling.build import build_model
+    from ciuic.trainer.modeling.build import build_model
 
     batches, cut = bench.batches()
     batch, cpu = bench.config.batch, bench.device.type == "cpu"
@@ -419,9 +419,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ["OMP_NUM_THREADS"] = "1" if given.tiny else "8"
     os.environ |= {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1"}
     os.environ |= {"MASTER_PORT": "0", "HF_HUB_OFFLINE": "1"}
-    importlib.import_module("trainer.preload")  # quiet imports, no device claimed: cases are forked from here
-    from trainer.data.preparation import pipeline
-    from trainer.data.preparation.settings import Options, Recipe
+    importlib.import_module(
+        "ciuic.trainer.preload"
+    )  # quiet imports, no device claimed: cases are forked from here
+    from ciuic.trainer.data.preparation import pipeline
+    from ciuic.trainer.data.preparation.settings import Options, Recipe
 
     begun, rows = time.monotonic(), []
     with tempfile.TemporaryDirectory() as folder:

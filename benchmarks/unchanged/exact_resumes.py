@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # benchmarks/ is n
 
 from benchmarks.document import put
 from benchmarks.unchanged import environments
-from contract.journaling._events import AlertQueued, GenerationResumed
+from ciuic.formats.journal.events import AlertQueued, GenerationResumed
 from tests.harness.harness import Harness
 from tests.ports import free_port
 

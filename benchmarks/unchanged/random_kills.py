@@ -32,9 +32,9 @@ from benchmarks.document import put
 from benchmarks.random_kills import SERVER, command_line, counted
 from benchmarks.runs import Supervised, newest_step, rows
 from benchmarks.unchanged.stock import MARK, SCRIPT, TORCHRUN, Training, events, warm_starts
-from ciuic_hook._warm.protocol import HELPERS
-from contract.journaling._checks import ResumeChecked
-from contract.journaling._events import GenerationResumed, GenerationWent
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.journal.events import GenerationResumed, GenerationWent
+from ciuic_hook.shared.warm_protocol import HELPERS
 
 SETTINGS = (*runs.NO_BUDGET, "checkpoint.memory_interval_steps=1")
 VICTIMS = {"rank": 7, "launcher": 1, "other": 2}  # weights
@@ -90,7 +90,7 @@ def role(name: str, words: list[str]) -> str:
         return name.removeprefix("ciuic-")
     if "-m" in words:
         module = words[words.index("-m") + 1]
-        return {SERVER: "snapshot server", "slurm.agent": "agent"}.get(module, module)
+        return {SERVER: "snapshot server", "ciuic.agent": "agent"}.get(module, module)
     if TORCHRUN[0] in words:
         return "launcher"
     return "rank" if str(SCRIPT) in words else name

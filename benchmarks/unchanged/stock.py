@@ -8,9 +8,9 @@ from pathlib import Path
 
 from benchmarks import runs
 from benchmarks.runs import Launched, Supervised, rows
-from contract.journaling._events import Body
-from contract.journaling.journal import JournalReader
-from contract.layout import RunDir
+from ciuic.formats.journal.events import Body
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.layout import RunDir
 
 SCRIPT = Path(__file__).resolve().with_name("scripts") / "train_trainer.py"
 TORCHRUN = (str(Path(sys.executable).with_name("torchrun")), "--standalone", "--nproc_per_node", "2")

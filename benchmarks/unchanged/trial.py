@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.unchanged.programs import INTERVAL, Program
-from contract.journaling import _events as events
-from contract.journaling._warnings import Warned
-from contract.journaling.journal import JournalReader
-from contract.layout import RunDir
+from ciuic.formats.journal import events
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.warnings import Warned
+from ciuic.formats.layout import RunDir
 from tests.cluster.slurm_cluster import Cluster
 from tests.waiting import wait_for
 

@@ -10,7 +10,14 @@ import sys
 import time
 from functools import partial
 
-from slurm.process_tree import arguments_of, descendants, environment_of, read_process, read_table, send
+from ciuic.system.process_tree import (
+    arguments_of,
+    descendants,
+    environment_of,
+    read_process,
+    read_table,
+    send,
+)
 from tests.cleanup import processes_with
 from tests.harness.run import Run
 from tests.ports import free_port
@@ -21,10 +28,10 @@ NAMES = {"ciuic-keeper": "keeper", "ciuic-template": "template", "ciuic-signals"
 ARGUMENTS = {
     "--follow": "other",
     "supervise": "supervisor",
-    "supervisor.service._foreground": "supervisor",
-    "slurm.agent": "agent",
-    "slurm.agent.snapshots.server": "snapshot-server",
-    "slurm.agent.workers.fork_server": "template",
+    "ciuic.supervisor.service.foreground": "supervisor",
+    "ciuic.agent": "agent",
+    "ciuic.agent.snapshots.server": "snapshot-server",
+    "ciuic.agent.workers.fork_server": "template",
     "torch.distributed.run": "launcher",
     "train.py": "rank",
     "trainer": "rank",
@@ -33,7 +40,7 @@ ARGUMENTS = {
 
 def role(process) -> str:
     words = arguments_of(process.pid)
-    if "slurm.agent.workers.fork_server" in words and words == arguments_of(process.parent):
+    if "ciuic.agent.workers.fork_server" in words and words == arguments_of(process.parent):
         return "rank"
     return NAMES.get(process.name) or next((ARGUMENTS[word] for word in ARGUMENTS if word in words), "other")
 

@@ -12,12 +12,12 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
-from contract.journaling import _events as ev
-from contract.journaling.journal import JournalReader
-from contract.protocol.heartbeat import read_beat
-from contract.snapshots.report import snapshot_report
-from slurm.agent.workers.progress_records import page_directory
-from slurm.process_tree import send
+from ciuic.agent.workers.progress_records import page_directory
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.protocol.heartbeat import read_beat
+from ciuic.formats.snapshots.report import snapshot_report
+from ciuic.system.process_tree import send
 from tests.chaos import invariants
 from tests.disks import fill
 from tests.terminal import CIUIC

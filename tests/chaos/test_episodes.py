@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm.agent._custom.ranks.save_plan import UNPROMISED_S
+from ciuic.agent.command.ranks.save_plan import UNPROMISED_S
 from tests.chaos import invariants
 from tests.chaos.deployments import Containers, Local, Slurm
 from tests.chaos.episode import SAVE_STEPS, SETTINGS, Episode, bursts

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_hook.record import read_records
+from ciuic.agent.command.progress_module import install_hook, with_hook
+from ciuic_hook.shared.record import read_records
 from ciuic_progress import WorkerPage
-from slurm.agent._custom.progress_module import install_hook, with_hook
 from tests.cleanup import processes_with
 from tests.waiting import wait_for
 

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from ciuic_hook._log import attempt
+from ciuic_hook.shared.log import attempt
 
 
 def test_it_passes_through_and_turns_nothing_off():

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from contract.installation import module_command
+from ciuic.system.installation import module_command
 
 RANK = {"TORCHELASTIC_RESTART_COUNT": "0", "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
 MODULES = "import sys; print(*sorted(sys.modules))"
@@ -47,7 +47,7 @@ def test_an_error_in_a_callback_costs_one_line_and_the_others_still_run(job):
     job.write("library.py", "VALUE = 1")
     done = job.python("""
         import importlib.machinery, importlib.util
-        from ciuic_hook.imports import after_import
+        from ciuic_hook.shared.imports import after_import
 
         after_import("library", lambda module: 1 / 0)
         after_import("library", lambda module: setattr(module, "VALUE", module.VALUE + 1))

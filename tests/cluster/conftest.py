@@ -13,27 +13,27 @@ from typing import Any, TypeVar
 
 import pytest
 
-from contract.config import RunConfig, parse
-from contract.journaling import _events as ev
-from contract.journaling._events import Body, Event
-from contract.journaling.history import History
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.layout import Root, RunDir
-from contract.protocol.control import read_control
-from contract.protocol.heartbeat import Beat, read_beat
-from contract.protocol.metrics import merged
-from contract.states import AgentPhase, JobState
-from slurm.agent.workers.progress_records import page_directory
-from slurm.scheduler import squeue
-from slurm.scheduler.job_states import Row
-from slurm.scheduler.queue import Job, SlurmQueue
-from slurm.submission.create import create_run, first_attempt
+from ciuic.agent.workers.progress_records import page_directory
+from ciuic.config import RunConfig, parse
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.events import Body, Event
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.layout import Root, RunDir
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.protocol.heartbeat import Beat, read_beat
+from ciuic.formats.protocol.metrics import merged
+from ciuic.slurm.scheduler import squeue
+from ciuic.slurm.scheduler.job_states import Row
+from ciuic.slurm.scheduler.queue import Job, SlurmQueue
+from ciuic.slurm.submission.create import create_run, first_attempt
+from ciuic.states import AgentPhase, JobState
 from tests.cleanup import afterwards
-from tests.cli import Command
 from tests.cluster import slurm_cluster
 from tests.cluster.site.cluster import INSIDE, Site
 from tests.cluster.slurm_cluster import PACKAGES, Cluster, missing_programs
+from tests.commands import Command
 from tests.harness.harness import STANDIN, Harness
 from tests.waiting import wait_for
 from tests.webhook_server import Robot

@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.states import Cause, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.states import Cause, VerdictKind
 from tests.cluster.conftest import Field, beats, bodies, history, hit, job_id, members, newest, pid_of
 from tests.codes import has
 from tests.harness.gates import Gate

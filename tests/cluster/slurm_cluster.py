@@ -27,7 +27,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # run by hand, with -P
 
-from ciuic_hook import lineage
+from ciuic_hook.shared import process_role
 from tests.cluster import accounting
 from tests.cluster.accounting import Accounting
 from tests.ports import free_ports, is_listening
@@ -338,7 +338,7 @@ class Cluster:
         found = list(self._processes_of(node))
         pids = dict.fromkeys([*filter(None, map(_step_daemon, found)), *found])
         # Children die first: the kernel continues a stopped process group that loses its parent.
-        newest_first = sorted(pids, key=lambda pid: (lineage.status(pid)[2], pid), reverse=True)
+        newest_first = sorted(pids, key=lambda pid: (process_role.status(pid)[2], pid), reverse=True)
         for number, order in ((signal.SIGSTOP, pids), (signal.SIGKILL, newest_first)):
             for pid in order:
                 with contextlib.suppress(ProcessLookupError):

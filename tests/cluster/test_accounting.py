@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.states import JobState
-from slurm.scheduler.queue import Job, JobSeen, SlurmQueue
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.scheduler.queue import Job, JobSeen, SlurmQueue
+from ciuic.states import JobState
 from tests.cluster import accounting, slurm_cluster
 from tests.cluster.conftest import KEY, Field, bodies, history, job_id, running
 from tests.cluster.slurm_cluster import Cluster, missing_programs

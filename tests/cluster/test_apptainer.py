@@ -5,12 +5,12 @@ import json
 import pytest
 import tomli_w
 
-from contract.journaling import _events as ev
-from contract.protocol.exits import read_exits
-from contract.states import Cause
-from tests.cli import run_ciuic
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.exits import read_exits
+from ciuic.states import Cause
 from tests.cluster.conftest import hit, job_id, losses, newest
 from tests.cluster.site.cluster import IMAGE
+from tests.commands import run_ciuic
 from tests.standin import expected_losses
 from tests.waiting import wait_for
 

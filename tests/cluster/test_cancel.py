@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from contract.journaling import _events as ev
-from tests.cli import run_ciuic
+from ciuic.formats.journal import events as ev
 from tests.cluster.conftest import history, hit, job_id, newest
+from tests.commands import run_ciuic
 
 pytestmark = pytest.mark.slow
 

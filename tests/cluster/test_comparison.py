@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import Message
-from contract.states import Cause
+from ciuic.formats.journal import events as ev
+from ciuic.messages import Message
+from ciuic.states import Cause
 from tests.cluster.conftest import Field, bodies, losses, members
 from tests.standin import expected_losses
 
@@ -16,7 +16,7 @@ STEPS = 30
 # Every Python process imports this first; one node's part of the comparison gets a product that is wrong.
 WRONG = """
 import os, sys
-if "trainer.measure.pairs" in sys.orig_argv and os.environ.get("SLURMD_NODENAME") == {node!r}:
+if "ciuic.trainer.measure.pairs" in sys.orig_argv and os.environ.get("SLURMD_NODENAME") == {node!r}:
     import torch
     right = torch.matmul
     def matmul(left, other):

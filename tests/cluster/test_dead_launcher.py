@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
-from ciuic_hook.lineage import is_launcher
-from contract.journaling import _events as ev
-from slurm.process_tree import read_process
-from tests.cli import Command
+from ciuic.formats.journal import events as ev
+from ciuic.system.process_tree import read_process
+from ciuic_hook.shared.process_role import is_launcher
+from tests.commands import Command
 from tests.matrix import cases
 from tests.ports import free_ports, is_listening
 from tests.waiting import wait_for

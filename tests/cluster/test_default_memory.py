@@ -2,8 +2,8 @@
 
 import pytest
 
-from supervisor.doctor.finding import State
-from supervisor.doctor.slurm import probe_slurm
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.slurm import probe_slurm
 from tests.cluster.conftest import Field
 
 pytestmark = pytest.mark.slow

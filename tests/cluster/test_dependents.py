@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
 from tests.cluster import faults
 from tests.cluster.conftest import Field, history, job_id, members, newest
 from tests.cluster.test_interruptions import job_line

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from supervisor.doctor.finding import State
-from supervisor.doctor.slurm import judge_slurm, measure_slurm
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.slurm import judge_slurm, measure_slurm
 from tests.cluster.site.cluster import INSIDE
 
 
@@ -23,7 +23,7 @@ def test_a_real_controller_s_settings_are_judged(cluster) -> None:
 
 @pytest.mark.slow
 def test_two_nodes_measure_how_late_their_news_are(cluster, tmp_path) -> None:
-    probe = [sys.executable, "-P", "-m", "supervisor.doctor", "news", str(tmp_path), ""]
+    probe = [sys.executable, "-P", "-m", "ciuic.cli.supervision.doctor_probe", "news", str(tmp_path), ""]
     cluster.run("srun", "-N2", "-t1", f"--output={tmp_path}/%n.json", *probe)
     for number in range(2):
         [found] = json.loads((tmp_path / f"{number}.json").read_text())

@@ -5,9 +5,9 @@ from collections.abc import Callable
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.states import JobState
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.states import JobState
 from tests.cluster import faults
 from tests.cluster.conftest import Field, bodies, history, losses, members, newest
 from tests.standin import expected_losses

@@ -4,8 +4,8 @@ from itertools import groupby
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.metrics import merged
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.metrics import merged
 from tests.cluster import faults
 from tests.cluster.conftest import Field, bodies, job_id, members
 from tests.cluster.test_training import train

@@ -10,11 +10,11 @@ import sys
 import pytest
 import tomli_w
 
-from contract.journaling import _events as ev
-from slurm.submission._allocation import parse_allocation
-from supervisor.adapters._runs import runs_under
-from tests.cli import run_ciuic
+from ciuic.formats.journal import events as ev
+from ciuic.slurm.submission.allocation import parse_allocation
+from ciuic.supervisor.adapters.runs import runs_under
 from tests.cluster.conftest import events, history, hit
+from tests.commands import run_ciuic
 from tests.terminal import CIUIC, Terminal
 from tests.waiting import wait_for
 

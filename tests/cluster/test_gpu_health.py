@@ -2,7 +2,7 @@
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.cluster.conftest import Field, bodies, losses, members
 from tests.nvml import Gpus
 from tests.standin import expected_losses

@@ -2,7 +2,7 @@
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.harness.test_harness import standin
 from tests.standin import expected_losses
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import load
-from contract.journaling import _events as ev
+from ciuic.config import load
+from ciuic.formats.journal import events as ev
 from tests.cluster.conftest import Field, beats, bodies, losses
 from tests.cluster.image import APPTAINER, HERE, built, missing
 from tests.install.pins import pinned

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.states import Cause, JobState, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.states import Cause, JobState, VerdictKind
 from tests.cluster import faults
 from tests.cluster.conftest import Field, beats, bodies, job_id, losses, members, newest
 from tests.cluster.test_scripts import TRAIN, Project, project  # noqa: F401 - the fixture

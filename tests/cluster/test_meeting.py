@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause
 from tests.cluster.conftest import Field, bodies, history, losses
 from tests.matrix import cases
 from tests.standin import expected_losses

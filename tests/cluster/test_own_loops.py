@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause, VerdictKind
+from tests.ciuic_hook.resume.test_own_loops import PROGRAMS, command_of, undisturbed, weights_in
 from tests.cluster.conftest import bodies, job_id
 from tests.cluster.test_scripts import Project, project, slow
 from tests.ports import free_ports
-from tests.resume.test_own_loops import PROGRAMS, command_of, undisturbed, weights_in
 
 __all__ = ["project"]
 

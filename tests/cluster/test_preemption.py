@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.control import read_claim
-from contract.states import Cause, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import read_claim
+from ciuic.states import Cause, VerdictKind
 from tests.cluster.conftest import Field, bodies, history, job_id, losses, newest, pid_of
 from tests.standin import expected_losses
 from tests.waiting import wait_for

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import VerdictKind
-from slurm.process_tree import environment_of, read_table
+from ciuic.formats.journal import events as ev
+from ciuic.states import VerdictKind
+from ciuic.system.process_tree import environment_of, read_table
 from tests.cluster.conftest import beats, bodies, history
 from tests.cluster.test_scripts import TASK, Project, project
 

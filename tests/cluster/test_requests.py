@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from supervisor.doctor.finding import State
-from supervisor.doctor.slurm import probe_slurm
-from tests.cli import run_ciuic
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.slurm import probe_slurm
 from tests.cluster.conftest import Field, bodies, history, job_id, losses
+from tests.commands import run_ciuic
 from tests.standin import expected_losses
 from tests.waiting import wait_for
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli import run_ciuic
 from tests.cluster.conftest import Field
+from tests.commands import run_ciuic
 
 SECRET = "swordfish-99"
 SCRIPT = """

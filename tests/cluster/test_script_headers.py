@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from slurm.sbatch import header
-from slurm.sbatch.options import parse, values
+from ciuic.slurm.sbatch import header
+from ciuic.slurm.sbatch.options import parse, values
 from tests.cluster.slurm_cluster import Cluster, slurm_version
 from tests.slurm.sbatch import spellings
 

@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import code_of
-from contract.protocol.heartbeat import read_beat
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.heartbeat import read_beat
+from ciuic.messages import code_of
 from tests.cluster.conftest import bodies, events, history, job_id, members
 from tests.cluster.test_scripts import PYTHON, TASK, TRAIN, Project, alive, project, slow, trained
 from tests.ports import free_ports

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from ciuic_hook.resume._entries import EntryReader, Kind, mailbox, of_kind
-from contract.config import hub
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.states import Cause, VerdictKind
-from slurm.agent.workers.progress_records import page_directory
-from slurm.sbatch.job_output import last_lines
+from ciuic.agent.workers.progress_records import page_directory
+from ciuic.config import hub
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.sbatch.job_output import last_lines
+from ciuic.states import Cause, VerdictKind
+from ciuic_hook.shared.saves.ledger import EntryReader, Kind, mailbox, of_kind
 from tests.cluster.conftest import Field, beats, bodies, history, job_id, members
 from tests.ports import free_ports
 from tests.waiting import wait_for

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.adapters.leadership import current_holder
-from supervisor.service._crontab import log_of
-from tests.cli import run_ciuic
+from ciuic.supervisor.adapters.leadership import current_holder
+from ciuic.supervisor.service.crontab import log_of
 from tests.cluster.conftest import KEY
+from tests.commands import run_ciuic
 from tests.waiting import wait_for
 
 OTHER = "#SCRON --job-name=other --time=5\n0 3 1 1 * true\n"

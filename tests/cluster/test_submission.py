@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from contract.journaling import _events as ev
-from slurm.submission.create import create_run, first_attempt
+from ciuic.formats.journal import events as ev
+from ciuic.slurm.submission.create import create_run, first_attempt
 from tests.cluster.conftest import Field, bodies, history, job_id, losses
 from tests.standin import expected_losses
 from tests.waiting import wait_for

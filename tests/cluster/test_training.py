@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause, VerdictKind
 from tests.cluster import faults
 from tests.cluster.conftest import Field, bodies, history, losses
 from tests.cluster.test_interruptions import saves_when_preempted

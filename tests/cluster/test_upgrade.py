@@ -8,8 +8,8 @@ import subprocess
 import pytest
 import tomli_w
 
-from contract.journaling import _events as ev
-from contract.states import JobState
+from ciuic.formats.journal import events as ev
+from ciuic.states import JobState
 from tests.cluster.conftest import bodies, history, hit, job_id, losses, newest
 from tests.matrix import cases
 from tests.standin import expected_losses

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.variables import ARGUMENTS, COMMAND, DATA, TOKEN, ciuic, prepare, start, variables
 from tests.waiting import wait_for
 

@@ -6,10 +6,10 @@ from functools import cache
 
 import pytest
 
-from contract.config import RunConfig
-from contract.states import Cause, VerdictKind
-from supervisor.core.detect.causes import End, _explained
-from supervisor.diagnose.catalogue import load
+from ciuic.config import RunConfig
+from ciuic.states import Cause, VerdictKind
+from ciuic.supervisor.core.detect.causes import End, _explained
+from ciuic.supervisor.diagnose.catalogue import load
 from tests.docs.pages import BLOCK, GUIDES, PAGES, ROOT, blocks, command_line
 
 SOURCE = "".join(

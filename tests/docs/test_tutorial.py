@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli import run_ciuic
+from tests.commands import run_ciuic
 from tests.docs.pages import blocks
 from tests.ports import free_port
 from tests.waiting import wait_for

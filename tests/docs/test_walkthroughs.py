@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from contract.layout import Root, RunDir
-from contract.protocol.metrics import merged
-from supervisor.adapters._runs import find_newest
-from tests.cli import Command, run_ciuic
+from ciuic.formats.layout import Root, RunDir
+from ciuic.formats.protocol.metrics import merged
+from ciuic.supervisor.adapters.runs import find_newest
 from tests.cluster.conftest import cluster  # noqa: F401
+from tests.commands import Command, run_ciuic
 from tests.docs.examples import WALKTHROUGHS
 from tests.docs.pages import block
 from tests.ports import free_port
-from tests.supervisor.conftest import history
+from tests.supervisor.runs import history
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("checkout")]

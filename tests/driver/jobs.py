@@ -5,7 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from contract.journaling._events import GenerationResumed
+from ciuic.formats.journal.events import GenerationResumed
 from tests.driver.build import Cache
 from tests.harness.harness import Harness
 from tests.ports import free_port

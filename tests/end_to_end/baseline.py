@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import read_resolved
-from contract.layout import RunDir
-from contract.protocol.metrics import merged
+from ciuic.config import read_resolved
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.metrics import merged
 from tests.trainer.conftest import Bench, Warm
 
 # For runs that are compared with one on another number of ranks, from which they differ by rounding.

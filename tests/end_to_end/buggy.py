@@ -2,9 +2,9 @@
 
 import os
 
-import trainer.preload  # noqa: F401
-from trainer import step
-from trainer.data.batches import Batches
+import ciuic.trainer.preload  # noqa: F401
+from ciuic.trainer import step
+from ciuic.trainer.data.batches import Batches
 
 AT, GENERATIONS = int(os.environ["BUG_AT"]), int(os.environ["BUG_GENERATIONS"])
 plain_loss, plain_window = step.summed_loss, Batches.window

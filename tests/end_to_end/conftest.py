@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.agent.workers.progress_records import page_directory
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, read_beat
 from ciuic_progress import WorkerPage
-from contract.layout import RunDir
-from contract.protocol.control import read_control
-from contract.protocol.heartbeat import Beat, WorkerBeat, read_beat
-from slurm.agent.workers.progress_records import page_directory
 from tests.end_to_end.small import SMALL, injected
 from tests.waiting import wait_for
 

@@ -8,8 +8,8 @@ from itertools import count
 
 import paced  # noqa: F401
 
-from trainer.data.batches import Batches
-from trainer.runtime.distributed import Ranks
+from ciuic.trainer.data.batches import Batches
+from ciuic.trainer.runtime.distributed import Ranks
 
 STEPS = 9  # of this generation, before its fault
 AT_THE_BEGINNING = 4  # numbers in the all-reduce before a step; the one at its end has more

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-import trainer.preload  # noqa: F401
+import ciuic.trainer.preload  # noqa: F401
 from ciuic_progress import WorkerPage
 
 KIND, STEP, WHERE, FILE = os.environ["FAULT"].split(" ", 3)

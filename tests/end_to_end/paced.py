@@ -2,8 +2,8 @@
 
 import time
 
-import trainer.preload  # noqa: F401
-from trainer.data.batches import Batches
+import ciuic.trainer.preload  # noqa: F401
+from ciuic.trainer.data.batches import Batches
 
 plain_window = Batches.window
 

@@ -28,7 +28,7 @@ def injected(module: str, folder: Path, *paths: Path) -> str:
     folder.mkdir(exist_ok=True)
     (folder / "sitecustomize.py").write_text(
         "import sys\n"
-        "if 'trainer.preload' in sys.orig_argv:\n"
+        "if 'ciuic.trainer.preload' in sys.orig_argv:\n"
         f"    sys.path.extend({list(map(str, (Path(__file__).parent, *paths)))!r})\n"
         f"    import {module}\n"
     )

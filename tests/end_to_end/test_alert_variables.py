@@ -4,8 +4,8 @@ import shlex
 
 import pytest
 
-from contract.journaling import _events as ev
-from supervisor.adapters.leadership import current_holder
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.adapters.leadership import current_holder
 from tests.end_to_end.test_run_id import COUNTER, PROGRAM, ask_to_stop, command, held_at, steps, the_run
 from tests.terminal import CIUIC
 from tests.waiting import wait_for

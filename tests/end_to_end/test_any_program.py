@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import load
-from contract.journaling import _events as ev
-from tests.contract.coded import Coded, refused
+from ciuic.config import load
+from ciuic.formats.journal import events as ev
+from tests.messages.coded import Coded, refused
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(500)]
@@ -85,7 +85,7 @@ def test_a_stock_trainer_script_is_seen_restarted_and_goes_on_from_its_own_check
     assert run.events(ev.GenerationResumed)[-1].step >= saved
 
 
-@pytest.mark.slow  # test_unchanged.py and tests/resume/ supervise unchanged scripts
+@pytest.mark.slow  # test_unchanged.py and tests/ciuic_hook/resume/ supervise unchanged scripts
 def test_a_plain_script_is_watched_by_its_processes_and_checkpoints(harness, tmp_path) -> None:
     gate = harness.gate(22)
     run = start(harness, tmp_path, "plain.py", "model_*.pt", ranks=2, steps=40)

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_hook.resume._entries import EntryReader, Kind, of_kind
-from contract.journaling._events import AlertQueued
-from contract.messages import code_of
+from ciuic.formats.journal.events import AlertQueued
+from ciuic.messages import code_of
+from ciuic_hook.shared.saves.ledger import EntryReader, Kind, of_kind
 from tests.harness.harness import TORCHRUN
 from tests.waiting import wait_for
 

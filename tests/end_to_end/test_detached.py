@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from ciuic_hook._warm.protocol import TEMPLATE
-from contract.states import JobState
-from slurm.agent.workers.progress_records import page_directory
-from slurm.process_tree import arguments_of, environment_of, read_table
+from ciuic.agent.workers.progress_records import page_directory
+from ciuic.states import JobState
+from ciuic.system.process_tree import arguments_of, environment_of, read_table
+from ciuic_hook.shared.warm_protocol import TEMPLATE
 from tests.end_to_end.test_several_nodes import Job
 from tests.waiting import wait_for
 
@@ -64,7 +64,7 @@ def test_they_outlive_the_run_its_removal_and_a_later_run_with_its_id(harness, l
     run = harness.adopt(harness.root.run("job"))
     assert until_closed(run).job_state == JobState.ENDED_OK
     ours = (arguments_of(item.pid) for item in processes_of(run))
-    assert not [words for words in ours if "slurm.agent.workers.fork_server" in words]
+    assert not [words for words in ours if "ciuic.agent.workers.fork_server" in words]
     harness.ciuic("rm", "job")
     assert not run.directory.path.exists()
     harness.ciuic(*start, "false", check=False)

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.waiting import wait_for
 
 FROZEN_WEIGHTS_MISSING = """

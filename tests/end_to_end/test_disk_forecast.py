@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from contract.checkpoints.manifest import directories, examine
-from contract.journaling._events import CheckpointSeen
-from contract.journaling._warnings import Warned
-from contract.messages.compose import byte_count
+from ciuic.formats.checkpoints.manifest import directories, examine
+from ciuic.formats.journal.events import CheckpointSeen
+from ciuic.formats.journal.warnings import Warned
+from ciuic.messages.compose import byte_count
 from tests.disks import small_disk
 from tests.end_to_end.conftest import RECIPE
 from tests.end_to_end.small import SMALL

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._warnings import Warned
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.warnings import Warned
 
 pytestmark = [pytest.mark.slow, pytest.mark.train, pytest.mark.timeout(600)]
 

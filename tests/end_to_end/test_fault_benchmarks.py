@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from benchmarks import lost_time, random_kills, runs, snapshots
-from contract.layout import RunDir
+from ciuic.formats.layout import RunDir
 
 KILLS = int(os.environ.get("CIUIC_TEST_KILLS", "6"))
 

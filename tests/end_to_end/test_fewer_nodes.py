@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.metrics import merged
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.metrics import merged
 from tests.end_to_end.baseline import FEWER_NODES, assert_same_training
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for

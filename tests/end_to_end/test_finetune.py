@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from contract.config import hub, load
-from contract.journaling._events import CheckpointSeen, GenerationResumed, Judged
+from ciuic.config import hub, load
+from ciuic.formats.journal.events import CheckpointSeen, GenerationResumed, Judged
 from tests.cluster.conftest import running
 from tests.cluster.slurm_cluster import Cluster, missing_programs
 from tests.end_to_end.baseline import undisturbed_losses

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.cluster.test_dead_launcher import LOOP
 from tests.waiting import freeze, wait_for
 

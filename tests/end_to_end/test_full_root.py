@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol._peers import SAVE_DUE
-from slurm.process_tree import arguments_of, send
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.peers import SAVE_DUE
+from ciuic.system.process_tree import arguments_of, send
 from tests.disks import fill, small_disk
 from tests.end_to_end import test_several_nodes as several
 from tests.end_to_end.test_run_id import COUNTER, ask_to_stop, command, held_at, steps, the_run
@@ -57,7 +57,9 @@ def test_a_paused_run_continues_once_there_is_room(harness, ballast):
 def test_sigterm_saves_although_the_supervisor_is_frozen(harness, ballast):
     box, gate = held_at(harness, 7, words := command(harness))
     box.wait(lambda: the_run(harness).events(ev.SupervisorStarted), "a supervisor")
-    (frozen,) = (it for it in box.processes() if "supervisor.service._foreground" in arguments_of(it.pid))
+    (frozen,) = (
+        it for it in box.processes() if "ciuic.supervisor.service.foreground" in arguments_of(it.pid)
+    )
     send(frozen, signal.SIGSTOP)
     ask_to_stop(harness, box)
     gate.open()

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from contract.journaling._events import EvidenceKept, Judged
-from contract.protocol.evidence import read_evidence
+from ciuic.formats.journal.events import EvidenceKept, Judged
+from ciuic.formats.protocol.evidence import read_evidence
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(300)]
 

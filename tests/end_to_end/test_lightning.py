@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
+from tests.ciuic_hook.resume.test_snapshots import listing, same_tensors
 from tests.matrix import cases
-from tests.resume.test_snapshots import listing, same_tensors
 from tests.stored.stored_runs import logged_losses
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(600)]

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from contract.journaling import _events as ev
-from contract.journaling._warnings import Warned
-from supervisor.core.messages._checks import lasting
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.warnings import Warned
+from ciuic.supervisor.core.messages.checks import lasting
 from tests.harness.harness import TORCHRUN
 
 pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(600)]

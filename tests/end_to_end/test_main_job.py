@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.checkpoints.manifest import NAME, directories, examine
-from contract.journaling._events import GenerationResumed, Judged, Recovered
-from contract.protocol.heartbeat import WorkerBeat
-from contract.states import ExitCode, Phase
+from ciuic.formats.checkpoints.manifest import NAME, directories, examine
+from ciuic.formats.journal.events import GenerationResumed, Judged, Recovered
+from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.states import ExitCode, Phase
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.conftest import hit, wait_for_worker
 from tests.harness.harness import Harness

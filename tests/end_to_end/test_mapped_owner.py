@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from ciuic_hook.resume.ownership import owner_of, record_owner
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
+from ciuic_hook.shared.saves.ownership import owner_of, record_owner
 from tests.disks import small_disk
 from tests.end_to_end.test_run_id import COUNTER, ask_to_stop, command, held_at, steps, the_run
 from tests.harness.harness import UNMANAGED

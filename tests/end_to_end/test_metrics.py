@@ -8,8 +8,8 @@ import urllib.request
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.metrics import merged
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.metrics import merged
 from tests.ports import free_port
 from tests.waiting import wait_for
 
@@ -90,7 +90,7 @@ def test_a_driver_that_hangs_holds_up_no_scrape_and_no_agent(tmp_path, gpus):
             sys.executable,
             "-P",
             "-m",
-            "slurm.agent.diagnostics.gpu_monitor",
+            "ciuic.agent.diagnostics.gpu_monitor",
             str(os.getpid()),
             "0",
             "0",

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling._events import BoundsSet, Finding, GenerationResumed, GenerationWent, Judged
-from contract.protocol.control import read_control
-from contract.protocol.metrics import merged
+from ciuic.formats.journal.events import BoundsSet, Finding, GenerationResumed, GenerationWent, Judged
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.protocol.metrics import merged
 from tests.matrix import cases
 from tests.waiting import wait_for
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.harness.harness import PROGRAMS, TORCHRUN
 
 slow = pytest.mark.slow

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol import heartbeat
-from contract.protocol.control import read_control
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol import heartbeat
+from ciuic.formats.protocol.control import read_control
 from tests.end_to_end.test_several_nodes import TRAIN, Job, have_snapshots
 from tests.end_to_end.test_snapshot_policy import alert_with
 

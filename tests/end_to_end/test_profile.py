@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.agent.workers.progress_records import page_directory
 from ciuic_progress import Phase, WorkerPage
-from slurm.agent.workers.progress_records import page_directory
 
 PYTHON = (sys.executable,)
 TORCHRUN = (*PYTHON, "-m", "torch.distributed.run")

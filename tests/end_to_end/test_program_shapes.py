@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from contract.checkpoints.manifest import read_resumes
-from contract.journaling import _events as ev
-from contract.messages import code_of
+from ciuic.formats.checkpoints.manifest import read_resumes
+from ciuic.formats.journal import events as ev
+from ciuic.messages import code_of
 from tests.harness.harness import TORCHRUN
 from tests.matrix import cases
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from contract.messages import code_of
+from ciuic.messages import code_of
 from tests.harness.harness import TORCHRUN
 
 pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(900)]

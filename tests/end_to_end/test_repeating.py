@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.disks import fill, small_disk
 from tests.harness.harness import TORCHRUN
 

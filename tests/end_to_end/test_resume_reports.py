@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 
 pytestmark = pytest.mark.slow
 

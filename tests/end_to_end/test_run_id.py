@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ciuic_hook._run_name import unique_name
-from contract._run_id import supervisor_root
-from contract.journaling import _events as ev
-from contract.protocol.control import read_control
-from slurm.process_tree import arguments_of, current, send
-from supervisor.adapters._runs import runs_under
-from supervisor.adapters.leadership import current_holder
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.run_id import supervisor_root
+from ciuic.supervisor.adapters.leadership import current_holder
+from ciuic.supervisor.adapters.runs import runs_under
+from ciuic.system.process_tree import arguments_of, current, send
+from ciuic_hook.shared.run_name import unique_name
 from tests.harness.harness import TORCHRUN
 from tests.harness.run import Run
 from tests.terminal import CIUIC, Terminal
@@ -156,7 +156,9 @@ def test_only_resume_undoes_a_persons_stop_and_it_trains_nothing_on_another_mach
 def test_a_pause_from_another_machine_completes_although_it_is_the_supervisor_of_a_crashed_job(harness):
     box, gate = held_at(harness, 7, command(harness))
     follower, *others = box.processes()
-    (supervisor,) = [item for item in others if "supervisor.service._foreground" in arguments_of(item.pid)]
+    (supervisor,) = [
+        item for item in others if "ciuic.supervisor.service.foreground" in arguments_of(item.pid)
+    ]
     freeze(follower.pid)  # or it would start the next supervisor
     send(supervisor, signal.SIGKILL)
     box.kill_rank(gate, 0)

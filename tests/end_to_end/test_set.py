@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling._events import GenerationResumed, HotSet
-from contract.protocol.control import read_control
-from contract.protocol.metrics import row_of
+from ciuic.formats.journal.events import GenerationResumed, HotSet
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.protocol.metrics import row_of
 from tests.end_to_end.conftest import hit
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for
@@ -57,7 +57,7 @@ def profiled(harness, run) -> None:
 
 @pytest.mark.slow
 def test_our_trainer_started_as_a_command_gets_what_it_reports(harness, train) -> None:
-    command = json.dumps([sys.executable, "-P", "-m", "trainer"])
+    command = json.dumps([sys.executable, "-P", "-m", "ciuic.trainer"])
     run = train(*SETTINGS, f"job.command={command}", 'checkpoint.without_resume="stop"')
     harness.supervise()
     wait_for(lambda: run.directory.metrics_of(1, 1).exists() and len(rows(run, 1)) >= 2, 120, "two steps")

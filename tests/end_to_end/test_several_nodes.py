@@ -11,11 +11,11 @@ from functools import partial
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import Root
-from contract.protocol.control import read_control
-from slurm.process_tree import arguments_of, send
-from supervisor.adapters.leadership import read_holder
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import Root
+from ciuic.formats.protocol.control import read_control
+from ciuic.supervisor.adapters.leadership import read_holder
+from ciuic.system.process_tree import arguments_of, send
 from tests.end_to_end.conftest import RECIPE
 from tests.end_to_end.small import SMALL
 from tests.harness.run import Run
@@ -250,7 +250,7 @@ def test_a_killed_agent_is_started_again_also_after_the_terminal_has_closed(harn
     job.reach(gate)
     job.nodes[1].signal(signal.SIGHUP)
     send(
-        next(item for item in job.nodes[1].processes() if "slurm.agent" in arguments_of(item.pid)),
+        next(item for item in job.nodes[1].processes() if "ciuic.agent" in arguments_of(item.pid)),
         signal.SIGKILL,
     )
     assert job.exit_codes() == [0, 0]

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from contract.journaling._warnings import Warned
+from ciuic.formats.journal.warnings import Warned
 from tests.harness.harness import Harness
 
 SAVER = """

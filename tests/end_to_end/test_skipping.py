@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._checks import ResumeChecked
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.checks import ResumeChecked
 from tests.end_to_end.small import SMALL
 from tests.end_to_end.test_repeating import alert, saved_step, start
 from tests.harness.harness import TORCHRUN
@@ -145,7 +145,7 @@ def test_a_stream_that_cannot_be_read_is_not_offered_a_skip(harness):
 
 
 BAD_POSITION = """
-from contract.data.sampling import Sampler
+from ciuic.formats.data.sampling import Sampler
 sample = Sampler.sample
 Sampler.sample = lambda self, position: 1 // (position - 81) * 0 + sample(self, position)
 """

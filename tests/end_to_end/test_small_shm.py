@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.snapshots.report import snapshot_report
+from ciuic.formats.journal import events as ev
+from ciuic.formats.snapshots.report import snapshot_report
 from tests.end_to_end.conftest import RECIPE
 from tests.end_to_end.small import SMALL
 

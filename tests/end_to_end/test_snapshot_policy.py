@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.messages import code_of
-from contract.protocol.control import read_control
-from contract.protocol.metrics import row_of
-from supervisor.view.load import read_journal
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.protocol.metrics import row_of
+from ciuic.messages import code_of
+from ciuic.supervisor.view.load import read_journal
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.test_numerics import BAD, BATCH, fault, of_kind, positions
 from tests.waiting import wait_for

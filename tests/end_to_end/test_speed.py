@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from contract.journaling._events import Noticed, NoticeOver
-from contract.messages import code_of
-from contract.protocol.speed import Details
+from ciuic.formats.journal.events import Noticed, NoticeOver
+from ciuic.formats.protocol.speed import Details
+from ciuic.messages import code_of
 from tests.harness.harness import TORCHRUN
 from tests.matrix import cases
 

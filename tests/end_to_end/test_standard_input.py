@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from contract.journaling._events import Judged
-from supervisor.adapters._runs import runs_under
+from ciuic.formats.journal.events import Judged
+from ciuic.supervisor.adapters.runs import runs_under
 from tests.harness.harness import SETTINGS
 from tests.terminal import CIUIC
 from tests.waiting import wait_for

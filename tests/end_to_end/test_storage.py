@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from contract.checkpoints.manifest import directories, examine
-from contract.journaling._events import SaveFailed
+from ciuic.formats.checkpoints.manifest import directories, examine
+from ciuic.formats.journal.events import SaveFailed
 from tests.disks import small_disk
 from tests.end_to_end.conftest import wait_for_worker
 from tests.waiting import wait_for

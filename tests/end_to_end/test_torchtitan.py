@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from ciuic_hook.resume._entries import EntryReader, Kind, newest
-from contract.journaling._events import AlertQueued
+from ciuic.formats.journal.events import AlertQueued
+from ciuic_hook.shared.saves.ledger import EntryReader, Kind, newest
 from tests.harness.harness import TORCHRUN
 
 pytestmark = [pytest.mark.train, pytest.mark.slow, pytest.mark.timeout(900)]

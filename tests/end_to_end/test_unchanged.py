@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.metrics import merged
-from slurm.process_tree import descendants, read_table
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.metrics import merged
+from ciuic.system.process_tree import descendants, read_table
 from tests.end_to_end.conftest import CIUIC, beats
 from tests.waiting import wait_for
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling._checks import ResumeChecked
-from contract.journaling._events import AttemptSubmitted, GenerationResumed, Judged, Recovered
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.journal.events import AttemptSubmitted, GenerationResumed, Judged, Recovered
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.small import SMALL
 from tests.harness.harness import TORCHRUN, Harness

@@ -5,9 +5,9 @@ import sys
 import pytest
 import torch
 
-from contract.journaling._events import CheckpointSeen
-from contract.journaling._warnings import Warned
-from contract.messages import code_of
+from ciuic.formats.journal.events import CheckpointSeen
+from ciuic.formats.journal.warnings import Warned
+from ciuic.messages import code_of
 from tests.disks import small_disk
 from tests.waiting import wait_for
 

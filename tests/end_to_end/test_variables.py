@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from contract.journaling import _events as ev
-from supervisor.adapters.leadership import current_holder
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.adapters.leadership import current_holder
 from tests.variables import (
     ARGUMENTS,
     COMMAND,

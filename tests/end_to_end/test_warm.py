@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_hook._warm.protocol import KEEPER, TEMPLATE
-from contract.journaling import _events as ev
-from contract.messages import code_of
-from contract.protocol.control import read_control
-from slurm.process_tree import ancestors, current, descendants, read_process, read_table
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import read_control
+from ciuic.messages import code_of
+from ciuic.system.process_tree import ancestors, current, descendants, read_process, read_table
+from ciuic_hook.shared.warm_protocol import KEEPER, TEMPLATE
 from tests.end_to_end.conftest import beats
 from tests.end_to_end.test_unchanged import start, training
 from tests.ports import free_ports

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from slurm.process_tree import arguments_of, send
+from ciuic.formats.journal import events as ev
+from ciuic.system.process_tree import arguments_of, send
 from tests.end_to_end.test_several_nodes import COUNTER, Job
 
 MISPLACED = re.compile(
@@ -39,7 +39,7 @@ def test_a_lost_node_a_pause_and_a_failure_for_good(harness, count, language):
     job.start(variables=variables)
     job.reach(first)
     job.wait(lambda: job.run.events(ev.GenerationWent), "the record of the start")
-    agents = [item for item in job.nodes[0].processes() if "slurm.agent" in arguments_of(item.pid)]
+    agents = [item for item in job.nodes[0].processes() if "ciuic.agent" in arguments_of(item.pid)]
     send(agents[0], signal.SIGKILL)
     job.reach(second)
     show("status")

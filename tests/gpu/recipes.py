@@ -3,7 +3,7 @@
 import json
 import tomllib
 
-from tests.contract.config.test_deepspeed import FP8_ZERO3, FP16_ZERO2
+from tests.config.test_deepspeed import FP8_ZERO3, FP16_ZERO2
 from tests.gpu.device import DEVICE, REPOSITORY
 from tests.trainer.tiny_published import TEXT, model_folder
 
@@ -102,7 +102,7 @@ def _batch(length):
 def _chats(model, folder):
     from typer.testing import CliRunner
 
-    from trainer.cli.app import app
+    from ciuic.cli.trainer.app import app
 
     words = TEXT.split()
     turns = [

@@ -13,12 +13,12 @@ from xml.etree import ElementTree as ET
 
 from benchmarks import real_size
 from benchmarks.gpu import numerics
-from contract.cuda_version import judge_cuda, measure_cuda
+from ciuic.system.cuda_version import judge_cuda, measure_cuda
 from tests.gpu.device import ENVIRONMENT, REPOSITORY, VARIABLE, Device
 
 TESTS = (
     *(f"tests/gpu/test_{name}.py" for name in ("recipes", "recovery", "scripts", "speed", "varlen")),
-    "tests/resume/test_own_failures.py::test_an_error_on_one_gpu",
+    "tests/ciuic_hook/resume/test_own_failures.py::test_an_error_on_one_gpu",
     "tests/driver/test_native_queries.py",
 )
 FP8_CASES = ("fp16", "fp8 + ZeRO 3", "ciuic, tuned", numerics.TUNED_FP8)

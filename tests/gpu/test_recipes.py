@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from contract.config import dump, load
+from ciuic.config import dump, load
 from tests.gpu.device import DEVICE
 from tests.gpu.recipes import DEEPSPEED_FILES, RECIPES, SAVED, STEPS, scaled_down
 from tests.matrix import cases

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from contract.journaling._events import CheckpointSeen, GenerationResumed, GenerationWent, Judged, Recovered
+from ciuic.formats.journal.events import CheckpointSeen, GenerationResumed, GenerationWent, Judged, Recovered
 from tests.end_to_end.conftest import hit
 from tests.end_to_end.test_unchanged import EVERY_STEP, SCRIPT, start, training
 from tests.gpu.device import DEVICE

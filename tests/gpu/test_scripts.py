@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from contract.journaling._events import GenerationResumed
-from contract.messages import code_of
-from contract.snapshots.report import snapshot_report
+from ciuic.formats.journal.events import GenerationResumed
+from ciuic.formats.snapshots.report import snapshot_report
+from ciuic.messages import code_of
+from tests.ciuic_hook.resume.test_sharded import findings
 from tests.gpu.device import DEVICE, TRACE, Trace
 from tests.harness.harness import TORCHRUN
-from tests.resume.test_sharded import findings
 
 pytestmark = [
     pytest.mark.train,

@@ -2,13 +2,13 @@
 
 import pytest
 
-from contract.config import load
-from contract.memory.capacity import GIB
-from contract.memory.estimate import estimate_memory
-from contract.models.size import parameter_count
-from slurm.cli.memory import MemoryReport
-from tests.contract.models.recipes import write_data, write_model
-from tests.contract.models.test_check import QWEN_7B, V2_LITE
+from ciuic.cli.launch.memory import MemoryReport
+from ciuic.config import load
+from ciuic.config.memory.capacity import GIB
+from ciuic.config.memory.estimate import estimate_memory
+from ciuic.config.models.size import parameter_count
+from tests.config.models.recipes import write_data, write_model
+from tests.config.models.test_check import QWEN_7B, V2_LITE
 from tests.gpu.device import REPOSITORY
 from tests.gpu.recipes import RECIPES
 

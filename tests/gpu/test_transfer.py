@@ -10,7 +10,7 @@ def test_each_gpu_is_waited_for_and_its_copy_is_checked(on_device, written):
     def check(torch, dist, written):
         import threading
 
-        from ciuic_hook._runtime.snapshots.transfer import Transfer
+        from ciuic_hook.shared.snapshots.transfer import Transfer
         from tests.gpu.simulated import memory, streams
 
         # What is queued on a side stream arrives only when an event of that stream is waited for.

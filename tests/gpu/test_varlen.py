@@ -10,9 +10,9 @@ pytestmark = pytest.mark.train
 @pytest.mark.skipif(not DEVICE.has_flash, reason="the kernel needs compute capability 8.0")
 def test_variable_length_attention_gives_the_losses_and_gradients_of_the_mask(on_device):
     def check(torch, _dist, simulated):
+        from ciuic.trainer.modeling.tuning import compiled
+        from ciuic.trainer.modeling.varlen import use_varlen
         from tests.gpu.varlen_cases import MODELS, assert_equal, batch_of, engine_of
-        from trainer.modeling._varlen import use_varlen
-        from trainer.modeling.tuning import compiled
 
         device = torch.device("cuda")
         batch = batch_of([12, 3, 11], [9, 2, 7], [25]).to(device)
@@ -34,8 +34,8 @@ def test_variable_length_attention_gives_the_losses_and_gradients_of_the_mask(on
 
 def test_the_mask_stays_where_the_kernel_does_not_apply(on_device):
     def check(torch, _dist, simulated):
+        from ciuic.trainer.modeling.varlen import use_varlen
         from tests.gpu.varlen_cases import Engine, Memory
-        from trainer.modeling._varlen import use_varlen
 
         def keeps_mask(family="llama", dtype=torch.float16, device="cuda", **settings):
             model = Engine(family, settings, 0.0, Memory(), device).module.to(dtype)

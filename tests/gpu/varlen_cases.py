@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from contract.config.sections.data import SUPERVISED_BIT
-from contract.config.sections.memory import Memory
+from ciuic.config.sections.data import SUPERVISED_BIT
+from ciuic.config.sections.memory import Memory
 from tests.conversation_shards import records_of
 from tests.trainer.finetuning.test_isolation import SLIDING, Engine, packed_of
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm.process_tree import descendants, read_table, send
+from ciuic.system.process_tree import descendants, read_table, send
 from tests.waiting import wait_for
 
 UNSHARE = (

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import ciuic
-from supervisor.service.reconcile import Supervision
+from ciuic.supervisor.service.reconcile import Supervision
 
 
 def count_into(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""A supervisor that counts its iterations and is forked from a server, like the commands of tests/cli.py."""
+"""A supervisor that counts its iterations and is forked from a server, like the commands of tests/commands.py."""
 
 import atexit
 import json
@@ -7,12 +7,12 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from tests import cli
+from tests import commands
 from tests.forks import Forks
 from tests.harness.counting import count_into
 
 
-class ForkedSupervisor(cli.Command):
+class ForkedSupervisor(commands.Command):
     def __init__(self, *options: str, env: dict[str, str], log: Path, iterations: Path):
         log.touch()
         self.args = ["ciuic", "supervise", *options]
@@ -31,4 +31,4 @@ def _server() -> Forks:
 if __name__ == "__main__":
     count_into(Path(sys.argv.pop()))
 if __name__ in {"imported", "__main__"}:  # in the server, and in its child
-    runpy.run_path(cli.__file__, run_name=__name__)
+    runpy.run_path(commands.__file__, run_name=__name__)

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from slurm.process_tree import Process, current, send
+from ciuic.system.process_tree import Process, current, send
 from tests.waiting import wait_for
 
 

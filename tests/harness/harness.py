@@ -21,11 +21,11 @@ import uuid
 from contextlib import ExitStack
 from pathlib import Path
 
-from contract.config import dump, load
-from contract.layout import Root, RunDir
-from slurm.agent.workers.progress_records import page_directory
-from slurm.submission.create import create_run, first_attempt
-from tests.cli import run_ciuic
+from ciuic.agent.workers.progress_records import page_directory
+from ciuic.config import dump, load
+from ciuic.formats.layout import Root, RunDir
+from ciuic.slurm.submission.create import create_run, first_attempt
+from tests.commands import run_ciuic
 from tests.harness.containers import Container
 from tests.harness.forked import ForkedSupervisor
 from tests.harness.gates import Gate

@@ -3,18 +3,18 @@
 import json
 from contextlib import ExitStack
 
-from contract.journaling import _events as ev
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.layout import RunDir
-from contract.protocol.control import read_control
-from contract.protocol.heartbeat import read_beat
-from contract.protocol.metrics import merged
-from contract.snapshots.report import snapshot_report
-from slurm import processes
-from slurm.process_tree import read_process
-from slurm.scheduler.queue import Job, LocalQueue
-from tests.cli import Command
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.protocol.heartbeat import read_beat
+from ciuic.formats.protocol.metrics import merged
+from ciuic.formats.snapshots.report import snapshot_report
+from ciuic.slurm import local_jobs
+from ciuic.slurm.scheduler.queue import Job, LocalQueue
+from ciuic.system.process_tree import read_process
+from tests.commands import Command
 from tests.harness.gates import Gate
 from tests.waiting import wait_for
 
@@ -76,8 +76,10 @@ class Run:
 
     # The processes of a local job
 
-    def agents(self, attempt: int) -> list[processes.Found]:
-        return [item for item in processes.find(self.directory, attempt) if item.role is processes.Role.AGENT]
+    def agents(self, attempt: int) -> list[local_jobs.Found]:
+        return [
+            item for item in local_jobs.find(self.directory, attempt) if item.role is local_jobs.Role.AGENT
+        ]
 
     def alive(self) -> list[int]:
         """The attempts that have a living agent."""

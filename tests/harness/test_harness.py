@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.harness.harness import STANDIN, Harness
 from tests.harness.run import is_running
 from tests.standin import expected_losses

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode
 from tests.hosts.cluster import PYTHON, SOURCE, USER, Hosts
 from tests.waiting import wait_for
 
@@ -112,8 +112,8 @@ class Project:
         """A run of the stand-in whose first attempt is left to the supervisor."""
         self.write("standin.toml", _recipe())
         code = (
-            "from pathlib import Path; from contract.config import load; "
-            "from slurm.submission.create import create_run; "
+            "from pathlib import Path; from ciuic.config import load; "
+            "from ciuic.slurm.submission.create import create_run; "
             f"print(create_run(load(Path('standin.toml'), {settings!r}), Path('{self.root}')).run_id)"
         )
         self.runs.append(Run(self, self.shell(shlex.join([PYTHON, "-c", code]))))

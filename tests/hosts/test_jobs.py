@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.heartbeat import decode
-from contract.states import Cause, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.heartbeat import decode
+from ciuic.states import Cause, VerdictKind
 from tests.hosts.cluster import Hosts
 from tests.hosts.project import LOOP_SETTINGS, Project
 

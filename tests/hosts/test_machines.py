@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause, VerdictKind
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause, VerdictKind
 from tests.hosts.cluster import USER, Hosts
 from tests.hosts.project import Project
 

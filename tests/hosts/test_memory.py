@@ -2,8 +2,8 @@
 
 from itertools import pairwise
 
-from contract.journaling import _events as ev
-from contract.journaling._warnings import Warned
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.warnings import Warned
 from tests.hosts.cluster import PYTHON, SOURCE, Hosts
 from tests.hosts.project import Project
 

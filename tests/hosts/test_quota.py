@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._warnings import Warned
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.warnings import Warned
 from tests.hosts.cluster import PYTHON, SOURCE, USER, Hosts
 from tests.hosts.project import Project
 
@@ -43,7 +43,7 @@ def limited_folder(project: Project, guest: str) -> str:
 )
 def test_each_kind_of_quota_limits_the_free_space(hosts: Hosts, project: Project, guest, owner) -> None:
     def free() -> int:
-        code = f'from ciuic_hook.resume._space import free_space; print(free_space("{folder}/out"))'
+        code = f'from ciuic_hook.shared.saves.space import free_space; print(free_space("{folder}/out"))'
         return int(project.shell(f"{PYTHON} -c '{code}'", guest="n1"))
 
     folder = limited_folder(project, guest)

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause
 from tests.hosts.cluster import NODES, PYTHON, SOURCE, USER
 from tests.hosts.project import LOOP_SETTINGS, Project, Run
 
@@ -218,7 +218,7 @@ def test_root_is_supervised_although_the_server_maps_it_to_nobody(job: Job, node
 
 def test_a_new_name_is_seen_below_a_delegated_directory(project: Project) -> None:
     def python(code: str) -> str:
-        return project.shell(f'{PYTHON} -c "from contract._nfs import *; {code}"')
+        return project.shell(f'{PYTHON} -c "from ciuic.system.nfs import *; {code}"')
 
     def delegated(name: str) -> bool:
         project.shell(f"touch {name}/own; rm {name}/own; stat --cached=never {name}")

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause
 from tests.hosts.cluster import USER, Hosts
 from tests.hosts.project import LOOP, LOOP_SETTINGS, UNIT, Project
 

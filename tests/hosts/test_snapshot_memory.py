@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause, RunState
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause, RunState
 from tests.hosts.build import Image
 from tests.hosts.cluster import CACHE_VARIABLE, PYTHON, SOURCE, STATE_VARIABLE, Hosts
 from tests.hosts.project import Project, Run, project_on

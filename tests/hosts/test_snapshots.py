@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.states import Cause
+from ciuic.formats.journal import events as ev
+from ciuic.states import Cause
 from tests.end_to_end.small import SMALL
 from tests.hosts.cluster import PYTHON, SOURCE, Hosts
 from tests.hosts.project import Project, Run

@@ -10,15 +10,15 @@ import venv
 import pytest
 from packaging.requirements import Requirement
 
-from contract.installation import _MINIMUM, missing_extra
-from contract.layout import RunDir
-from contract.protocol.metrics import merged
-from contract.states import ExitCode
-from tests.contract.coded import Coded
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.metrics import merged
+from ciuic.states import ExitCode
+from ciuic.system.installation import _MINIMUM, missing_extra
 from tests.end_to_end.small import SMALL
 from tests.install.environment import CHECKOUT, run
 from tests.install.pins import pinned
 from tests.matrix import cases
+from tests.messages.coded import Coded
 
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
 BASE, EXTRAS = PROJECT["dependencies"], PROJECT["optional-dependencies"]

@@ -9,17 +9,17 @@ import tomllib
 
 import pytest
 
-from contract.config import load
-from contract.installation import missing_extra, operators_directory
-from contract.layout import Root
-from contract.messages import code_of
-from slurm.agent.workers._group import Program
-from supervisor.demo import scenario
-from supervisor.demo.display import Display
-from supervisor.demo.scenario import write_recipe
-from supervisor.demo.starter import DemoError
-from supervisor.service import unit
-from tests.cli import run_ciuic
+from ciuic.agent.workers.group import Program
+from ciuic.config import load
+from ciuic.formats.layout import Root
+from ciuic.messages import code_of
+from ciuic.supervisor.demo import scenario
+from ciuic.supervisor.demo.display import Display
+from ciuic.supervisor.demo.scenario import write_recipe
+from ciuic.supervisor.demo.starter import DemoError
+from ciuic.supervisor.service import unit
+from ciuic.system.installation import missing_extra, operators_directory
+from tests.commands import run_ciuic
 from tests.install.environment import CHECKOUT, run
 from tests.matrix import cases
 from tests.stored.releases import PACKAGES
@@ -79,7 +79,7 @@ def test_the_demo_alerts_in_its_language_and_ignores_the_real_supervisors_settin
 def test_a_terminated_demo_runs_its_cleanup(tmp_path, number):
     script = f"""
 import signal, ciuic
-from supervisor.demo import scenario
+from ciuic.supervisor.demo import scenario
 def tell_the_story(*_):
     try:
         signal.raise_signal({number:d})
@@ -159,7 +159,7 @@ def test_a_package_that_the_site_provides_is_not_missing(tmp_path, monkeypatch):
 
 
 def test_a_projects_trainer_module_binds_the_rendezvous_port_itself():
-    assert not Program(command=("python", "-m", "trainer")).takes_socket
+    assert not Program(command=("python", "-m", "ciuic.trainer")).takes_socket
 
 
 def test_child_processes_are_started_through_module_command():

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from contract.installation import EXTRAS
-from contract.layout import Root
-from contract.protocol.heartbeat import read_beat
-from contract.protocol.metrics import merged
-from slurm import processes
-from slurm.agent.workers.progress_records import hook_directory
+from ciuic.agent.workers.progress_records import hook_directory
+from ciuic.formats.layout import Root
+from ciuic.formats.protocol.heartbeat import read_beat
+from ciuic.formats.protocol.metrics import merged
+from ciuic.slurm import local_jobs
+from ciuic.system.installation import EXTRAS
 from tests.end_to_end.small import SMALL
 from tests.install.environment import CHECKOUT, Environment, build, copy_source, run
 from tests.stored.releases import PACKAGES
@@ -62,13 +62,13 @@ def test_the_wheel_holds_every_file_of_the_packages(wheel):
 def test_the_starter_recipe_trains_beside_colliding_packages(installed, corpus, tmp_path):
     project, before = plant(tmp_path, "{}/__init__.py", "ciuic_progress.py"), installed.files()
     (tmp_path / "sitecustomize.py").write_text(
-        "import sys, slurm\nif 'trainer.preload' in sys.orig_argv: open('site-reached', 'w').close()\n"
+        "import sys, slurm\nif 'ciuic.trainer.preload' in sys.orig_argv: open('site-reached', 'w').close()\n"
     )
     (tmp_path / "data").mkdir()
     (tmp_path / "data/stdlib").symlink_to(corpus)
     installed.ciuic("init", **project)
     trained = submit(installed, project, *SMALL, "run.steps=3", "schedule.warmup=1")
-    wait_for(lambda: not processes.find(trained, 1), 250, every_s=0.5)
+    wait_for(lambda: not local_jobs.find(trained, 1), 250, every_s=0.5)
     assert list(merged(trained)) == [1, 2, 3]
     assert (trained.path / "site-reached").exists()
     assert installed.files() == before
@@ -85,9 +85,9 @@ def test_a_script_without_ciuic_gets_its_own_modules_and_reports_progress(instal
         return [worker.step for beat in beats for worker in beat.workers]
 
     wait_for(lambda: 7 in steps())
-    (agent,) = (found for found in processes.find(started, 1) if found.role is processes.Role.AGENT)
-    processes.end(started, 1, agent, signal.SIGUSR1)
-    wait_for(lambda: not processes.find(started, 1), every_s=0.2)
+    (agent,) = (found for found in local_jobs.find(started, 1) if found.role is local_jobs.Role.AGENT)
+    local_jobs.end(started, 1, agent, signal.SIGUSR1)
+    wait_for(lambda: not local_jobs.find(started, 1), every_s=0.2)
     owners, path, has_ciuic = json.loads((tmp_path / "seen.json").read_text())
     assert (owners, has_ciuic) == (["project"] * 4, False)
     assert path == f"{hook_directory(started, 1)}:{tmp_path}"
@@ -96,7 +96,7 @@ def test_a_script_without_ciuic_gets_its_own_modules_and_reports_progress(instal
 @pytest.mark.parametrize("found_by", ["init", "PYTHONPATH"])
 def test_python_m_trainer_runs_the_projects_package(installed, tmp_path, found_by):
     (tmp_path / "trainer").mkdir()
-    (tmp_path / "trainer/__main__.py").write_text("open('ran', 'w').close()")
+    (tmp_path / "trainer/ciuic/trainer/__main__.py").write_text("open('ran', 'w').close()")
     project = {"cwd": tmp_path}
     if found_by == "init":
         installed.ciuic("init", "--command", "python -m trainer", **project)
@@ -104,17 +104,25 @@ def test_python_m_trainer_runs_the_projects_package(installed, tmp_path, found_b
         (tmp_path / "ciuic.toml").write_text('run.steps = 1\njob.command = ["python", "-m", "trainer"]')
         project["PYTHONPATH"] = "."
     started = submit(installed, project)
-    wait_for(lambda: not processes.find(started, 1), every_s=0.2)
+    wait_for(lambda: not local_jobs.find(started, 1), every_s=0.2)
     assert ((tmp_path if found_by == "init" else started.path) / "ran").exists()
 
 
 @pytest.mark.parametrize(
     ("files", "own", "ours"),
     [
-        (["{}/model.py", "{}/data/text.py"], [f"{name}.data.text" for name in PACKAGES], "contract.layout"),
-        (["{}/model.py"], ["trainer.model"], "trainer.runtime.stop"),
-        (["trainer/__init__.py", "trainer/model.py"], ["trainer.model"], "contract.layout"),
-        (["contract.py", "slurm/job.py"], ["slurm.job", "contract"], "ciuic_progress"),
+        (
+            ["{}/model.py", "{}/data/text.py"],
+            [f"{name}.data.text" for name in PACKAGES],
+            "ciuic.formats.layout",
+        ),
+        (["{}/model.py"], ["trainer.model"], "ciuic.trainer.runtime.stop"),
+        (
+            ["trainer/ciuic/trainer/__init__.py", "trainer/model.py"],
+            ["trainer.model"],
+            "ciuic.formats.layout",
+        ),
+        (["contract.py", "slurm/ciuic/slurm/job.py"], ["slurm.job", "contract"], "ciuic_progress"),
     ],
 )
 def test_a_project_in_the_same_environment_keeps_its_modules(installed, tmp_path, files, own, ours):
@@ -142,8 +150,8 @@ def test_bash_completes_commands(installed, tmp_path):
 def base(wheel, tmp_path_factory):
     """No extras, and two package files damaged as by other distributions of the same names."""
     made = Environment(tmp_path_factory.mktemp("base"), wheel, without=EXTRAS)
-    (made.site / "trainer/__init__.py").write_text("import another_distribution")
-    (made.site / "supervisor/__init__.py").unlink()
+    (made.site / "trainer/ciuic/trainer/__init__.py").write_text("import another_distribution")
+    (made.site / "supervisor/ciuic/supervisor/__init__.py").unlink()
     return made
 
 

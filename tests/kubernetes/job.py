@@ -10,8 +10,8 @@ from pathlib import Path
 
 import yaml
 
-from contract.layout import Root
-from slurm.process_tree import environment_of, read_table, send
+from ciuic.formats.layout import Root
+from ciuic.system.process_tree import environment_of, read_table, send
 from tests.harness.run import Run
 from tests.kubernetes.run import CHECKOUT, IMAGE, NODE_ADDRESS
 from tests.storage import CREDENTIALS, Proxy

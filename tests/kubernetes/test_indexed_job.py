@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from contract.config import read_resolved
-from contract.journaling import _events as ev
-from contract.protocol.control import read_control
+from ciuic.config import read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import read_control
 from tests import storage
 from tests.harness.harness import TORCHRUN
 from tests.kubernetes.job import Job, with_node_files

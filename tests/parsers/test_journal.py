@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
 from tests.parsers.mutations import bounded_work, damaged, pumped, retyped
 
 JOURNAL = Path(__file__).parents[1] / "data/written-before/0.1.0/journal.jsonl"

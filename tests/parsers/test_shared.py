@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_hook import lineage
-from contract import _mounts
-from slurm.agent._custom.checkpoints.scanner import _lives
-from slurm.agent._custom.progress._numbers import numbers_in
-from slurm.agent._custom.progress.bars import read_bar
-from slurm.agent._custom.script.failures import reported_failure
-from slurm.process_tree import read_process
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.diagnose.progress import Progress
+from ciuic.agent.command.checkpoints.scanner import _lives
+from ciuic.agent.command.progress.bars import read_bar
+from ciuic.agent.command.progress.numbers import numbers_in
+from ciuic.agent.command.sbatch.failures import reported_failure
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.diagnose.progress import Progress
+from ciuic.system import mounts
+from ciuic.system.process_tree import read_process
+from ciuic_hook.shared import process_role
 
 
 def steps_counted(lines):
@@ -31,7 +31,7 @@ def test_a_process_name_may_hold_brackets_and_half_a_character():
         child.stdout.readline()
         found = read_process(child.pid)
         assert found.name == "a) Z (\ufffd"
-        assert lineage.status(child.pid)[1:] == (found.parent, found.started)
+        assert process_role.status(child.pid)[1:] == (found.parent, found.started)
         assert _lives(child.pid)
     assert not _lives(child.pid)
 
@@ -45,11 +45,11 @@ def test_a_mount_point_may_hold_spaces(monkeypatch, name, source):
         f"30 22 0:40 / {point} rw - autofs systemd-1 rw\n"
         f"31 30 0:41 / {point} rw shared:7 - nfs4 {source} vers=4.2,noac\n"
     )
-    monkeypatch.setattr(_mounts, "read_mountinfo", lambda: mountinfo)
+    monkeypatch.setattr(mounts, "read_mountinfo", lambda: mountinfo)
     runs = Path("/mnt", name, "runs")
-    assert _mounts.mount_of(runs).options == ("rw", "vers=4.2", "noac")
-    assert _mounts.mount_of(runs).kind == "nfs4"
-    assert _mounts.mount_of(Path(f"/mnt/{name}2")).kind == "ext4"
+    assert mounts.mount_of(runs).options == ("rw", "vers=4.2", "noac")
+    assert mounts.mount_of(runs).kind == "nfs4"
+    assert mounts.mount_of(Path(f"/mnt/{name}2")).kind == "ext4"
 
 
 @pytest.mark.parametrize("elapsed", ["59:59", "1:00:00", "13:38:02", "240:00:00"])
@@ -104,5 +104,5 @@ def test_a_task_that_a_signal_has_ended(ending, code, entry):
 
 def test_the_mount_table_is_parsed_again_only_when_it_has_changed():
     table = "1 0 8:1 / / rw - ext4 /dev/a rw\n"
-    assert _mounts.parse_mounts(table) is _mounts.parse_mounts(table)
-    assert [mount.kind for mount in _mounts.parse_mounts(table.replace("ext4", "nfs4"))] == ["nfs4"]
+    assert mounts.parse_mounts(table) is mounts.parse_mounts(table)
+    assert [mount.kind for mount in mounts.parse_mounts(table.replace("ext4", "nfs4"))] == ["nfs4"]

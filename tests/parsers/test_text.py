@@ -6,21 +6,21 @@ from pathlib import Path, PurePath
 
 import pytest
 
-from contract import hostlist
-from contract.slurm_reasons import depends_on_size, subject_of
-from slurm.agent._custom.progress.log_lines import LogProgress
-from slurm.agent._custom.ranks.transcript import Transcript
-from slurm.agent._custom.script.failures import StepFailures, reported_failure
-from slurm.agent.diagnostics.stacks import parse_faulthandler
-from slurm.limits.demand import amount_of, minutes_of
-from slurm.limits.site import installed_gpus, parse_partitions
-from slurm.sbatch import header, options, review
-from slurm.sbatch.concealed import conceal_script
-from slurm.sbatch.resources import job_settings
-from slurm.scheduler.nodes import parse_sinfo
-from slurm.scheduler.slurm_json import read_jobs
-from slurm.scheduler.squeue import parse_sacct, parse_scontrol, parse_squeue
-from supervisor.core.detect.slurm_output import explain_job, node_by_number, slurms_own
+from ciuic.agent.command.progress.log_lines import LogProgress
+from ciuic.agent.command.ranks.transcript import Transcript
+from ciuic.agent.command.sbatch.failures import StepFailures, reported_failure
+from ciuic.agent.diagnostics.stacks import parse_faulthandler
+from ciuic.formats.slurm_reasons import depends_on_size, subject_of
+from ciuic.slurm.limits.demand import amount_of, minutes_of
+from ciuic.slurm.limits.site import installed_gpus, parse_partitions
+from ciuic.slurm.sbatch import header, options, review
+from ciuic.slurm.sbatch.concealed import conceal_script
+from ciuic.slurm.sbatch.resources import job_settings
+from ciuic.slurm.scheduler.nodes import parse_sinfo
+from ciuic.slurm.scheduler.slurm_json import read_jobs
+from ciuic.slurm.scheduler.squeue import parse_sacct, parse_scontrol, parse_squeue
+from ciuic.supervisor.core.detect.slurm_output import explain_job, node_by_number, slurms_own
+from ciuic.system import hostlist
 from tests.parsers.mutations import TooMuchWorkError, bounded_work, damaged, pumped, retyped
 
 SLURM_JSON = sorted((Path(__file__).parents[1] / "data/slurm_json").glob("s*.json"))

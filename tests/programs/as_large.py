@@ -7,7 +7,7 @@ import runpy
 import sys
 import threading
 
-from ciuic_hook._runtime.snapshots import capture, transfer, writer
+from ciuic_hook.shared.snapshots import capture, transfer, writer
 
 writer.LARGE = transfer.LARGE = transfer._SMALL = 16
 capture.LARGE = 20_000  # more than the state of the random generators

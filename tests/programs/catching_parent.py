@@ -25,7 +25,7 @@ def train(fate):
     if fate == "raises" or (fate == "once" and first):
         raise MemoryError("CUDA out of memory")
     if fate == "stopped":  # as for a snapshot that is rejected
-        sys.modules["ciuic_hook._log"].exit_with_note(1, "the next start does not use it")
+        sys.modules["ciuic_hook.shared.log"].exit_with_note(1, "the next start does not use it")
     if fate == "killed":
         os.kill(os.getpid(), signal.SIGKILL)
     Path("trained").touch()

@@ -10,10 +10,10 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
-from ciuic_hook._runtime.agreement import Ranks
-from ciuic_hook._runtime.snapshots.dcp_files import DcpFiles, DcpState
-from ciuic_hook._runtime.snapshots.image import Image
-from ciuic_hook._runtime.snapshots.names import PRIVATE, READS
+from ciuic_hook.shared.snapshots.image import Image
+from ciuic_hook.shared.snapshots.names import PRIVATE, READS
+from ciuic_hook.shared.training.agreement import Ranks
+from ciuic_hook.snapshots.dcp_files import DcpFiles, DcpState
 
 dist.init_process_group("gloo")
 rank, mesh, cpu = dist.get_rank(), init_device_mesh("cpu", (2, 2)), torch.device("cpu")

@@ -159,7 +159,7 @@ def shard_of(parameter):
 
 def train(fault):
     """On all ranks: whether an error was raised, the digests, and the calls of each function by rank."""
-    if log := sys.modules.get("ciuic_hook._log"):
+    if log := sys.modules.get("ciuic_hook.shared.log"):
         log._failed.clear()  # as in a new process
     threading.settrace(fault)
     sys.settrace(fault)

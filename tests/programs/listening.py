@@ -5,8 +5,8 @@ from pathlib import Path
 
 import gate
 
+from ciuic.states import ExitCode, Phase
 from ciuic_progress import StopFlag, page_from_environment
-from contract.states import ExitCode, Phase
 
 page, stop = page_from_environment(), StopFlag.listen()
 out, steps = Path(sys.argv[1]), int(sys.argv[2])

@@ -6,8 +6,8 @@ import sys
 
 import gate
 
-from ciuic_hook.resume._entries import Kind
-from ciuic_hook.resume._job import current_job
+from ciuic_hook.resume.run_context import current_job
+from ciuic_hook.shared.saves.ledger import Kind
 from ciuic_progress import Phase, page_from_environment
 
 job, page = current_job(), page_from_environment()

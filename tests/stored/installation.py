@@ -10,8 +10,8 @@ import venv
 from pathlib import Path
 
 import typer
-
 from contract.layout import Root
+
 from tests.stored.releases import CHECKOUT, PACKAGES, RELEASED
 
 

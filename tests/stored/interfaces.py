@@ -18,12 +18,12 @@ from pydantic import BaseModel
 from typer.main import get_command
 
 import ciuic
-from contract.config import RunConfig
-from contract.layout import Root
-from supervisor.service.exporter import Exporter
-from supervisor.view.load import read
-from supervisor.view.snapshot import RunSeen
-from supervisor.view.unmanaged import shown_by_files
+from ciuic.config import RunConfig
+from ciuic.formats.layout import Root
+from ciuic.supervisor.service.exporter import Exporter
+from ciuic.supervisor.view.last_poll import RunSeen
+from ciuic.supervisor.view.load import read
+from ciuic.supervisor.view.unmanaged import shown_by_files
 from tests.ports import free_port
 from tests.supervisor.view.stored import stored_run
 

@@ -14,12 +14,12 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[2]))
 
-from contract.copies.report import read_report
-from contract.copies.target import Kind
-from contract.journaling import _events as ev
-from contract.journaling._checks import ResumeChecked
-from contract.protocol.control import read_control
-from contract.snapshots.report import snapshot_report
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.protocol.control import read_control
+from ciuic.formats.snapshots.report import snapshot_report
+from ciuic.replicas.report import read_report
+from ciuic.replicas.target import Kind
 from tests.corpus import document
 from tests.end_to_end.small import SMALL
 from tests.harness.gates import Arrival

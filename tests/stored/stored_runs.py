@@ -13,7 +13,7 @@ from pathlib import Path
 
 import xxhash
 
-from contract.layout import RunDir
+from ciuic.formats.layout import RunDir
 from tests.stored.releases import RELEASED
 
 # The parts of a folder's path that f7408943 replaced before it hashed the path: random ones, then dates and versions.

@@ -40,12 +40,12 @@ def test_the_stored_schemas_equal_those_in_the_archive():
 
 IN_A_JOB = """
 import os, ciuic_hook
-from contract.checkpoints.manifest import directories, examine
-from contract.config import ConfigError, load
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.layout import RunDir
-from contract.protocol.metrics import merged
+from ciuic.formats.checkpoints.manifest import directories, examine
+from ciuic.config import ConfigError, load
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.metrics import merged
 
 assert ciuic_hook.__file__.startswith(os.environ["PYTHONPATH"])
 """
@@ -57,7 +57,7 @@ def test_the_api_and_the_command_work_in_a_job_that_outlives_an_upgrade_in_place
         if name.startswith(("ciuic_hook/", "ciuic_progress")):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_bytes(content)
-    shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
+    shutil.copy(tmp_path / "src/ciuic_hook/sitecustomize.py", tmp_path / "sitecustomize.py")
     job = {"PYTHONPATH": str(tmp_path), "CIUIC_RANKS": str(tmp_path), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
     for arguments in (["-c", IN_A_JOB], ["-m", "ciuic", "status", "--root", tmp_path]):
         command = [sys.executable, "-P", *arguments]

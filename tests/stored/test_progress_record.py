@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 
 import ciuic_progress
-from ciuic_hook._progress import report_on
+from ciuic_hook.shared.progress import report_on
 from tests.stored.installation import source
 from tests.stored.releases import WITH_HOOK
 

@@ -4,12 +4,12 @@ import json
 
 import pytest
 
-from ciuic_hook.resume._entries import EntryReader, Kind, of_kind
-from contract.checkpoints._resume import check_from
-from contract.config import read_resolved
-from contract.journaling._checks import ResumeChecked
-from contract.journaling.encoding import decode
-from tests.cli import run_ciuic
+from ciuic.config import read_resolved
+from ciuic.formats.checkpoints.resume import check_from
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.journal.encoding import decode
+from ciuic_hook.shared.saves.ledger import EntryReader, Kind, of_kind
+from tests.commands import run_ciuic
 from tests.harness.run import Run
 from tests.matrix import cases
 from tests.stored.stored_runs import restore, stored_commands

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from contract.checkpoints.manifest import directories, examine
-from contract.config import read_resolved
-from contract.journaling.encoding import decode
-from contract.layout import Root, RunDir
-from contract.protocol.control import read_control, read_go
-from contract.protocol.exits import read_exits
-from contract.protocol.heartbeat import read_beat
-from contract.protocol.metrics import merged
-from contract.states import Phase
-from supervisor.view.load import read
-from supervisor.view.run_view import view_of
+from ciuic.config import read_resolved
+from ciuic.formats.checkpoints.manifest import directories, examine
+from ciuic.formats.journal.encoding import decode
+from ciuic.formats.layout import Root, RunDir
+from ciuic.formats.protocol.control import read_control, read_go
+from ciuic.formats.protocol.exits import read_exits
+from ciuic.formats.protocol.heartbeat import read_beat
+from ciuic.formats.protocol.metrics import merged
+from ciuic.states import Phase
+from ciuic.supervisor.view.load import read
+from ciuic.supervisor.view.run_view import view_of
 from tests.supervisor.view.stored import stored_run
 
 WRITTEN = Path(__file__).parents[1] / "data" / "written-before"

@@ -27,27 +27,27 @@ from string import ascii_lowercase
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the tests, which nobody installs
 
-from contract import files
-from contract.checkpoints.manifest import Manifest, Shard, directories, publish, remove
-from contract.config import RunConfig, dump
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.journal import Journal, JournalReader
-from contract.layout import Root, RunDir
-from contract.protocol.control import Claim, Go, claim_attempt, create_go, read_control
-from contract.protocol.exits import write_exits
-from contract.protocol.heartbeat import encode
-from contract.protocol.requests import Request, RequestKind, new_id, write_request
-from contract.states import JobState, RunState
-from slurm.job import write_job
-from slurm.scheduler.find import Finding, Found
-from slurm.scheduler.queue import JobSeen
-from slurm.submission.submit import SubmitFailed, Submitted
-from supervisor.adapters import _executor as executor
-from supervisor.adapters.journal import JournalWriter
-from supervisor.adapters.leadership import Leadership, take
-from supervisor.adapters.queues import Queues
-from supervisor.service.daemon import Clocks, Daemon, Options
+from ciuic.config import RunConfig, dump
+from ciuic.formats.checkpoints.manifest import Manifest, Shard, directories, publish, remove
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal, JournalReader
+from ciuic.formats.journal.history import History
+from ciuic.formats.layout import Root, RunDir
+from ciuic.formats.protocol.control import Claim, Go, claim_attempt, create_go, read_control
+from ciuic.formats.protocol.exits import write_exits
+from ciuic.formats.protocol.heartbeat import encode
+from ciuic.formats.protocol.requests import Request, RequestKind, new_id, write_request
+from ciuic.slurm.job import write_job
+from ciuic.slurm.scheduler.find import Finding, Found
+from ciuic.slurm.scheduler.queue import JobSeen
+from ciuic.slurm.submission.submit import SubmitFailed, Submitted
+from ciuic.states import JobState, RunState
+from ciuic.supervisor.adapters import executor
+from ciuic.supervisor.adapters.journal import JournalWriter
+from ciuic.supervisor.adapters.leadership import Leadership, take
+from ciuic.supervisor.adapters.queues import Queues
+from ciuic.supervisor.service.daemon import Clocks, Daemon, Options
+from ciuic.system import files
 from tests.supervisor.core.world import Job, Node, Worker
 from tests.supervisor.core.world import World as TinyWorld
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from ciuic import config as configuration
+from ciuic.formats.checkpoints.resume import check_from
+from ciuic.formats.layout import RunDir
 from ciuic_progress import PageReading, WorkerPage
-from contract import config as configuration
-from contract.checkpoints._resume import check_from
-from contract.layout import RunDir
 from tests.gpu.device import TRACE, Trace
 
 REPOSITORY = Path(__file__).resolve().parents[2]

@@ -7,7 +7,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from slurm.cli.app import mount
+from ciuic.cli.launch.app import mount
 from tests.trainer.tiny_published import model_folder
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from contract.config.deepspeed_json.keys import (
+from ciuic.config.deepspeed_json.keys import (
     BF16,
     FLOPS,
     FP16,

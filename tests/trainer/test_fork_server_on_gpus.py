@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from slurm.agent.workers.fork_client import WarmProcess
+from ciuic.agent.workers.fork_client import WarmProcess
 from tests.gpu.device import ENVIRONMENT
 from tests.nvml import Gpus
 from tests.trainer.conftest import Warm, gpu_benches
@@ -29,7 +29,7 @@ torch._C._cuda_getDeviceCount = lambda: note("cuda", 2)
 torch._C._cuda_getCurrentRawStream = None
 torch.backends.cuda.is_built = lambda: True
 torch.cuda.mem_get_info = lambda device=None: (1234, 5678)
-import trainer.preload
+import ciuic.trainer.preload
 
 def worker():
     import ctypes, json, deepspeed

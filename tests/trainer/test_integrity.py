@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from contract.checkpoints import manifest
-from contract.protocol._integrity import Kind, Report
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.protocol.integrity import Kind, Report
 from tests.matrix import cases
 
 pytestmark = pytest.mark.train
@@ -236,9 +236,7 @@ def test_a_thousand_healthy_checks_find_nothing(bench, stage):
     run = bench(
         world_size=3, **sections, checkpoint={"interval_steps": 500}, data={"evaluate_interval_steps": 0}
     )
-    unlimited = (
-        "from trainer._integrity.cross_check import log; log.info = lambda *line: print(line, flush=True)"
-    )
+    unlimited = "from ciuic.trainer.integrity.cross_check import log; log.info = lambda *line: print(line, flush=True)"
     assert run.train(CIUIC_TEST_BEFORE=unlimited).text().count("cross-check passed") == 1000 * run.world_size
     assert not reports(run)
 

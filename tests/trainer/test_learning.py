@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from contract import config as configuration
+from ciuic import config as configuration
 from tests.corpus import prepared
 
 pytestmark = pytest.mark.train

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from contract.data import staged
-from contract.data.sources import FolderSource
-from slurm.cli.bench import app
-from slurm.cli.launch_ranks import RanksError, as_task, reachable, run
-from slurm.node.stage import Stager
+from ciuic.cli.launch.bench import app
+from ciuic.cli.launch.launch_ranks import RanksError, as_task, reachable, run
+from ciuic.formats.data import staged
+from ciuic.node.stage import Stager
+from ciuic.replicas.data_sources import FolderSource
+from ciuic.trainer.data.preparation.settings import Recipe
 from tests.corpus import prepare
 from tests.supervisor.schemas import check
-from trainer.data.preparation.settings import Recipe
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def test_bench_comm_reports_consistent_bandwidths(rows):
 
 def test_bench_comm_times_the_collective_and_neither_its_enqueue_nor_its_warm_up(monkeypatch):
     """On a simulated device, a call only joins a queue; the first takes 100 s to run and each later one 2 s."""
-    from trainer.measure import collectives
+    from ciuic.trainer.measure import collectives
 
     durations, queue, finished = chain([100.0], repeat(2.0)), [], []
 
@@ -74,7 +74,12 @@ def test_bench_pairs_on_one_machine_says_that_nothing_was_compared():
 @pytest.mark.slow
 def test_a_rank_that_fails_is_told():
     with pytest.raises(RanksError, match="rank 0 ended with 1"):
-        run("trainer.measure.collectives", ["no-such-backend", "1", "all-reduce", "64"], ranks=2, limit_s=120)
+        run(
+            "ciuic.trainer.measure.collectives",
+            ["no-such-backend", "1", "all-reduce", "64"],
+            ranks=2,
+            limit_s=120,
+        )
 
 
 def test_what_a_task_of_srun_is(monkeypatch):
@@ -87,7 +92,7 @@ def test_what_a_task_of_srun_is(monkeypatch):
         "SLURM_STEP_NODELIST": "n[3-6]",
         "SLURM_JOB_ID": "17",
     }
-    monkeypatch.setattr("slurm.cli.launch_ranks.reachable", lambda node: node)
+    monkeypatch.setattr("ciuic.cli.launch.launch_ranks.reachable", lambda node: node)
     assert as_task(step) == {
         "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "MASTER_ADDR": "n3", "MASTER_PORT": "29417",
     }  # fmt: skip
@@ -138,5 +143,5 @@ def test_bench_read_compares_source_and_copies(tmp_path):
 
 
 def test_reading_samples_needs_no_torch():
-    program = "import sys, trainer.measure.reads; sys.exit('torch' in sys.modules)"
+    program = "import sys, ciuic.trainer.measure.reads; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", program], check=False).returncode == 0

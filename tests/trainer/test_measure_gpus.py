@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from contract.messages import code_of
-from slurm.node.pairing import Pair, judge, judge_report
+from ciuic.messages import code_of
+from ciuic.node.pairing import Pair, judge, judge_report
+from ciuic.trainer.measure import packets
 from tests.gpu.device import ENVIRONMENT
 from tests.ports import free_port
-from trainer.measure import packets
 
 SIZE = 8 << 20
 
@@ -82,7 +82,7 @@ def test_the_links_between_the_gpus_of_a_node_are_judged():
 # Three nodes with three GPUs each. On the second node the last GPU has a fault; the clock is made up.
 NODES = """
 import os, sys, time, torch, torch._dynamo, torch.distributed as dist
-from trainer.measure import node_gpus, pairs
+from ciuic.trainer.measure import node_gpus, pairs
 pairs._BYTES = node_gpus._BYTES = 1024
 pairs._SIDES["cuda"], pairs._PAUSE_S, pairs._GATHERS, pairs._LOOKS = 8, 0, 1, 2
 gather, copy, now = dist.all_gather_into_tensor, torch.Tensor.copy_, [0.0]

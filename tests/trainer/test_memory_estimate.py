@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from contract.config import read_resolved
-from contract.memory.estimate import estimate_memory
+from ciuic.config import read_resolved
+from ciuic.config.memory.estimate import estimate_memory
 from tests.conversation_shards import records_of, write_shards
 from tests.matrix import cases
 
@@ -142,5 +142,5 @@ def test_the_variable_length_kernel_needs_as_little_as_text_and_less_than_the_es
     run.train()
     measured = max(run.trace().peak(rank=rank) for rank in range(run.world_size))
     assert measured < estimate_memory(config).device.total
-    monkeypatch.setattr("contract.memory.estimate.has_local_conversations", lambda _: False)
+    monkeypatch.setattr("ciuic.config.memory.estimate.has_local_conversations", lambda _: False)
     assert estimate_memory(config).device.total == pytest.approx(measured, rel=0.2)

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.train
 STEP = """
 import os
 import torch
-from trainer.ops import adamw
+from ciuic.trainer.ops import adamw
 for os.environ["TORCH_EXTENSIONS_DIR"] in os.environ["PLACES"].split(":"):
     kind, extra = adamw(offloaded=True)
     weight = torch.nn.Parameter(torch.ones(8))

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from contract.protocol.profile import read_profiles
-from contract.states import Phase, VerdictKind
-from supervisor.core.detect.judge import judge
+from ciuic.formats.protocol.profile import read_profiles
+from ciuic.states import Phase, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
 from tests.supervisor.core.make import NOW, history, node, seen, worker
 from tests.supervisor.core.world import small_config
 
@@ -14,7 +14,7 @@ CONFIG = small_config()
 USUAL = dict.fromkeys(("data", "forward", "backward", "optimizer", "save", "evaluate", "profile"), 1.0)
 # At each slow call of torch's profiler, rank 0 lets rank 1 go as far as it can and notes where both are.
 WATCH = """
-import json, os, trainer.preload, trainer.runtime.distributed as distributed
+import json, os, ciuic.trainer.preload, ciuic.trainer.runtime.distributed as distributed
 from pathlib import Path
 from torch.profiler import profile
 from ciuic_progress import WorkerPage

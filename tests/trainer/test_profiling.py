@@ -6,11 +6,11 @@ import json
 import pytest
 import torch
 
-from contract.protocol.profile import read_profiles, trace_of
+from ciuic.formats.protocol.profile import read_profiles, trace_of
+from ciuic.trainer.profiling.parts import Parts
+from ciuic.trainer.profiling.summary import summarise
 from tests.trainer.conftest import benches
 from tests.trainer.perfetto import opened
-from trainer.profiling.parts import Parts
-from trainer.profiling.summary import summarise
 
 
 @pytest.fixture(scope="module")

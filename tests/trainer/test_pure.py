@@ -2,11 +2,11 @@
 
 import pytest
 
+from ciuic import config as configuration
+from ciuic.trainer.runtime.control import Orders
+from ciuic.trainer.runtime.errors import ConfigError
+from ciuic.trainer.runtime.worker import worker_from_environment
 from ciuic_progress import NullPage
-from contract import config as configuration
-from trainer.runtime.control import Orders
-from trainer.runtime.errors import ConfigError
-from trainer.runtime.worker import worker_from_environment
 
 AGENT = {
     "CIUIC_RUN_DIR": "/runs/x",
@@ -59,7 +59,7 @@ def recipe(**sections):
 
 
 def test_the_users_keys_lie_over_ours():
-    from trainer.engine import deepspeed_config
+    from ciuic.trainer.engine import deepspeed_config
 
     inline = {"zero_optimization": {"stage": 1, "overlap_comm": True}, "communication_data_type": "fp32"}
     found = deepspeed_config(recipe(deepspeed={"inline": inline}), ranks=2)
@@ -83,7 +83,7 @@ def test_the_users_keys_lie_over_ours():
     ],
 )
 def test_what_cannot_be_trained_is_refused(deepspeed, told):
-    from trainer.engine import deepspeed_config
+    from ciuic.trainer.engine import deepspeed_config
 
     with pytest.raises(ConfigError) as error:
         deepspeed_config(recipe(deepspeed=deepspeed), ranks=2)

@@ -9,12 +9,12 @@ from itertools import product
 import pytest
 import torch
 
-from contract import config as configuration
-from contract.data.sampling import Sampler
+from ciuic import config as configuration
+from ciuic.formats.data.sampling import Sampler
+from ciuic.trainer.data.batches import stack
+from ciuic.trainer.data.reader import TokenReader
+from ciuic.trainer.modeling.build import architecture, build_model
 from tests.matrix import cases
-from trainer.data.batches import stack
-from trainer.data.reader import TokenReader
-from trainer.modeling.build import architecture, build_model
 
 pytestmark = pytest.mark.train
 
@@ -34,7 +34,7 @@ WITH_MUON = {
 }
 # What a rank writes down at its end, for the comparison of the weights.
 WEIGHTS = """
-import os, torch, trainer.preload, deepspeed, trainer.loop as loop
+import os, torch, ciuic.trainer.preload, deepspeed, ciuic.trainer.loop as loop
 train = loop.Training.train
 def recorded(self, progress):
     code = train(self, progress)
@@ -155,7 +155,7 @@ def test_losses_and_weights_are_those_of_a_plain_loop(bench, plain, ranks, stage
 
 # Muon makes its updates orthogonal in bfloat16, where a sum in another order is now and then another last bit of 8.
 # Computed in float32, in the trainer and in torch, it is as close as everything else.
-EXACT = "import trainer.preload, torch; torch.Tensor.bfloat16 = torch.Tensor.float\n"
+EXACT = "import ciuic.trainer.preload, torch; torch.Tensor.bfloat16 = torch.Tensor.float\n"
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from contract import config as configuration
-from contract.config.sections.trackers import Trackers
-from contract.errors import split_location
-from contract.layout import RunDir
-from tests.ciuic_hook.test_trackers import QUIET
-from tests.contract.coded import Coded
-from trainer.trackers.services import Rows
+from ciuic import config as configuration
+from ciuic.config.sections.trackers import Trackers
+from ciuic.formats.layout import RunDir
+from ciuic.system.errors import split_location
+from ciuic.trainer.trackers.services import Rows
+from tests.ciuic_hook.adapters.test_trackers import QUIET
+from tests.messages.coded import Coded
 
 
 @pytest.mark.train
@@ -45,7 +45,7 @@ def test_tensorboard_shows_one_curve_over_a_restart(bench):
 def test_what_a_service_needs_is_asked_for_before_the_run(monkeypatch):
     for name in ("WANDB_API_KEY", "WANDB_MODE"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("contract.config.sections.trackers._installed", lambda package: package == "wandb")
+    monkeypatch.setattr("ciuic.config.sections.trackers._installed", lambda package: package == "wandb")
     wanted = Trackers(tensorboard="on", wandb_project="p", swanlab_project="q")
     assert [split_location(problem) for problem in wanted.contradictions()] == [
         ("tensorboard", Coded("install.missing_extra", module="tensorboard")),
@@ -114,7 +114,7 @@ def test_weights_and_biases_itself_takes_the_rows(two_generations, tmp_path):
 
 def beside(run: RunDir, variables: dict[str, str], python=sys.executable) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [python, "-P", "-m", "trainer.trackers", str(run.path), "1", "2", "3"],
+        [python, "-P", "-m", "ciuic.trainer.trackers", str(run.path), "1", "2", "3"],
         stdin=subprocess.DEVNULL,
         env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), **variables},
         capture_output=True,

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.checkpoints import manifest
-from contract.protocol.speed import Details
-from slurm.agent.workers.rank_times import RankTimes, read_totals
-from supervisor.core.model.speed import RankSpeed, diagnose
+from ciuic.agent.workers.rank_times import RankTimes, read_totals
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.protocol.speed import Details
+from ciuic.supervisor.core.model.speed import RankSpeed, diagnose
 from tests.matrix import cases
 
 pytestmark = pytest.mark.train
@@ -22,7 +22,7 @@ NAN_GRADIENT = "loss.register_hook(lambda g: g * float('nan'))"
 
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).resolve().parents[2])}
 POISON = """
-import trainer.preload, trainer.step as step, os
+import ciuic.trainer.preload, ciuic.trainer.step as step, os
 plain = step.summed_loss
 calls = 0
 def poisoned(engine, batch):
@@ -112,8 +112,8 @@ def test_an_exception_ends_the_rank_and_reaches_its_page(bench):
 @pytest.mark.parametrize("on_error", ["continue", "stop"])
 def test_a_full_disk_on_one_rank_ends_all_together(bench, on_error):
     fault = """
-import os, trainer.preload
-from trainer.checkpointing import writer as shards
+import os, ciuic.trainer.preload
+from ciuic.trainer.checkpointing import writer as shards
 def full(*_):
     raise OSError(28, "No space left on device")
 if os.environ["RANK"] == "1":
@@ -169,7 +169,7 @@ def test_the_warm_process_can_be_forked_and_nothing_is_compiled(bench, warm, ext
 def test_alone_from_a_recipe(bench, tmp_path, starts):
     recipe = bench("recipe", world_size=1, run={"steps": 2}).run.config
     target = tmp_path / "alone"
-    command = [sys.executable, "-P", "-m", "trainer", "--config", str(recipe), "--run-dir", str(target)]
+    command = [sys.executable, "-P", "-m", "ciuic.trainer", "--config", str(recipe), "--run-dir", str(target)]
     for generation in range(1, starts + 1):
         subprocess.run(
             command, env={**os.environ, **ENVIRONMENT}, check=True, capture_output=True, timeout=120
@@ -179,7 +179,7 @@ def test_alone_from_a_recipe(bench, tmp_path, starts):
 
 
 SLOW_RANK = """
-import os, time, trainer.preload, trainer.step as step
+import os, time, ciuic.trainer.preload, ciuic.trainer.step as step
 if os.environ["RANK"] == "1":
     step.summed_loss = lambda *given, loss=step.summed_loss: time.sleep(0.5) or loss(*given)
 """

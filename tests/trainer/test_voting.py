@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
-from contract.protocol._integrity import Kind, Report
-from trainer._integrity.voting import trace, vote
+from ciuic.formats.protocol.integrity import Kind, Report
+from ciuic.trainer.integrity.voting import trace, vote
 
 PASSES = list(product(range(3), repeat=2))
 

@@ -21,7 +21,7 @@ def run(environment):
         return 0
     if "CIUIC_TEST_BEFORE" in environment:
         exec(environment["CIUIC_TEST_BEFORE"], {})
-    from trainer.main import main
+    from ciuic.trainer.main import main
 
     return main()
 
@@ -63,7 +63,7 @@ def wait(pids):
 
 def serve():
     with contextlib.redirect_stdout(sys.stderr):  # what libraries print is no answer
-        import trainer.preload  # noqa: F401
+        import ciuic.trainer.preload  # noqa: F401
 
     threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208
     print(json.dumps({"threads": threads}), flush=True)

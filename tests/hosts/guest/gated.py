@@ -10,8 +10,8 @@ import sys
 import time
 from pathlib import Path
 
+from ciuic.system import files
 from ciuic_progress import Phase, page_from_environment
-from contract import files
 
 asked: list[int] = []
 signal.signal(signal.SIGUSR1, lambda number, _: asked.append(number))

@@ -13,8 +13,8 @@ from pathlib import Path
 import torch
 
 import ciuic_progress
-from contract import files
-from slurm.node.memory_limit import memory_headroom
+from ciuic.node.memory_limit import memory_headroom
+from ciuic.system import files
 
 
 def save() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from torch._dynamo.testing import CompileCounter
 
-from ciuic_hook.record import read_records
+from ciuic_hook.shared.record import read_records
 from ciuic_progress import WorkerPage
 
 warnings.simplefilter("error", UserWarning)
@@ -57,7 +57,7 @@ for _ in range(2):
     train(function, step)
     train(module, step)
 torch._dynamo.config.error_on_recompile = True
-from ciuic_hook._runtime import activity
+from ciuic_hook.runtime import activity
 
 activity._probe.arm()  # what the hook's thread does in a pause
 start = page.read().counter

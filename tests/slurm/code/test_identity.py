@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_hook.sources import log_path
-from contract.config import RunConfig
-from contract.config.sections.job import Job
-from contract.layout import RunDir
-from contract.protocol.code import read_code
-from slurm.agent._custom.progress_module import install_hook, with_hook
-from slurm.agent.workers.code_recorder import CodeRecorder
-from slurm.code import fingerprint, identity
-from slurm.code.identity import image_of, named_files, record_image, trainer_files
-from slurm.sbatch.stored import script_copy
+from ciuic.agent.command.progress_module import install_hook, with_hook
+from ciuic.agent.workers.code_recorder import CodeRecorder
+from ciuic.config import RunConfig
+from ciuic.config.sections.job import Job
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.code import read_code
+from ciuic.slurm.code import fingerprint, identity
+from ciuic.slurm.code.identity import image_of, named_files, record_image, trainer_files
+from ciuic.slurm.sbatch.stored import script_copy
+from ciuic_hook.shared.sources import log_path
 from tests.waiting import wait_for
 
 
@@ -216,7 +216,7 @@ def test_the_built_in_trainer_is_edited_in_place_but_not_by_an_installation_besi
     project.edit("old/supervisor/other.py")
     assert code.compare(first, trainer_files(new)) == []
     project.edit("old/trainer/loop.py")
-    assert code.compare(first, trainer_files(old)) == [str(old / "trainer/loop.py")]
+    assert code.compare(first, trainer_files(old)) == [str(old / "trainer/ciuic/trainer/loop.py")]
 
 
 def test_the_search_is_bounded_and_survives_odd_files(project, monkeypatch):

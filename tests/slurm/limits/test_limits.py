@@ -2,19 +2,19 @@
 
 import pytest
 
-from contract.config import ConfigError, parse
-from contract.config.sections.job import Job
-from contract.messages import code_of
-from slurm.cli import job_defaults
-from slurm.cli.sbatch_variables import apply_variables
-from slurm.cli.settings import load_recipe
-from slurm.limits.defaults import too_few_cpus, too_little_memory
-from slurm.limits.demand import demand_of
-from slurm.limits.review import objections, possible_spares
-from slurm.limits.site import read_site
-from slurm.sbatch.recipe import from_script
-from slurm.scheduler.squeue import Answer
-from slurm.submission.clusters import cluster_problems
+from ciuic.cli.launch import job_defaults
+from ciuic.cli.launch.sbatch_variables import apply_variables
+from ciuic.cli.launch.settings import load_recipe
+from ciuic.config import ConfigError, parse
+from ciuic.config.sections.job import Job
+from ciuic.messages import code_of
+from ciuic.slurm.limits.defaults import too_few_cpus, too_little_memory
+from ciuic.slurm.limits.demand import demand_of
+from ciuic.slurm.limits.review import objections, possible_spares
+from ciuic.slurm.limits.site import read_site
+from ciuic.slurm.sbatch.recipe import from_script
+from ciuic.slurm.scheduler.squeue import Answer
+from ciuic.slurm.submission.clusters import cluster_problems
 
 CONFIG = """\
 ClusterName = site
@@ -174,7 +174,7 @@ def test_small_defaults_are_warned_of(job, warnings):
 
 @pytest.fixture
 def load(tmp_path, monkeypatch):
-    monkeypatch.setattr("slurm.cli.settings.Patience", lambda _: slurm())
+    monkeypatch.setattr("ciuic.cli.launch.settings.Patience", lambda _: slurm())
 
     def job_of(*lines, **variables):
         for name, value in variables.items():

@@ -2,12 +2,12 @@
 
 import pytest
 
-from contract.slurm_reasons import subject_of
-from contract.states import JobState
-from slurm.scheduler.job_states import state_of
-from slurm.scheduler.nodes import parse_sinfo
-from slurm.scheduler.squeue import ask
-from slurm.submission.submit import classify
+from ciuic.formats.slurm_reasons import subject_of
+from ciuic.slurm.scheduler.job_states import state_of
+from ciuic.slurm.scheduler.nodes import parse_sinfo
+from ciuic.slurm.scheduler.squeue import ask
+from ciuic.slurm.submission.submit import classify
+from ciuic.states import JobState
 
 POLICY = (
     "sbatch: error: Batch job submission failed: Job violates accounting/QOS policy "

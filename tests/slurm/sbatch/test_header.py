@@ -4,8 +4,8 @@ import codecs
 
 import pytest
 
-from slurm.sbatch import header
-from slurm.sbatch.options import Option, effective, parse, takes_value, values
+from ciuic.slurm.sbatch import header
+from ciuic.slurm.sbatch.options import Option, effective, parse, takes_value, values
 from tests.slurm.sbatch import spellings
 
 

@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from contract.config import ConfigError
-from contract.config.sections.job import Job
-from contract.layout import RunDir
-from contract.messages import code_of
-from contract.secrets import reveal
-from slurm.sbatch.concealed import conceal_script, recover_secrets
-from slurm.sbatch.options import values
-from slurm.sbatch.recipe import ScriptRecipe, from_script
-from slurm.sbatch.request import Attempt, script_options
-from slurm.sbatch.stored import job_name, read_script, read_submission
-from slurm.scheduler.squeue import Answer
+from ciuic.config import ConfigError
+from ciuic.config.sections.job import Job
+from ciuic.formats.layout import RunDir
+from ciuic.messages import code_of
+from ciuic.slurm.sbatch.concealed import conceal_script, recover_secrets
+from ciuic.slurm.sbatch.options import values
+from ciuic.slurm.sbatch.recipe import ScriptRecipe, from_script
+from ciuic.slurm.sbatch.request import Attempt, script_options
+from ciuic.slurm.sbatch.stored import job_name, read_script, read_submission
+from ciuic.slurm.scheduler.squeue import Answer
+from ciuic.system.secrets import reveal
 
 TOKEN = "hf_" + "a1B2" * 9
 FIRST, LATER = Attempt(tag="TAG"), Attempt(tag="TAG", continues=True, exclude=["n2"])

@@ -2,10 +2,10 @@
 
 import pytest
 
-from contract.messages import code_of
-from slurm.sbatch._commands import starts_work_through_ssh
-from slurm.sbatch._spares import MEMBERS, obstacle, with_spares, without_spares
-from slurm.sbatch.options import parse, values
+from ciuic.messages import code_of
+from ciuic.slurm.sbatch.commands import starts_work_through_ssh
+from ciuic.slurm.sbatch.options import parse, values
+from ciuic.slurm.sbatch.spares import MEMBERS, obstacle, with_spares, without_spares
 
 
 @pytest.mark.parametrize(

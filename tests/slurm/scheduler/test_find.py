@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from contract.layout import RunDir
-from slurm.job import write_job
-from slurm.scheduler.find import Finding, find_attempt
-from slurm.scheduler.squeue import Answer
-from slurm.submission.request import attempt_tag
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.job import write_job
+from ciuic.slurm.scheduler.find import Finding, find_attempt
+from ciuic.slurm.scheduler.squeue import Answer
+from ciuic.slurm.submission.request import attempt_tag
 
 TAG = attempt_tag("deep-1", 1)
 SCRIPT = "sbatch /shared/runs/deep-1/attempts/0001/submission/submission_file_12ab.sh"

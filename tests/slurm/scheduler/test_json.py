@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.states import JobState
-from slurm.scheduler.queue import SlurmQueue
-from slurm.scheduler.slurm_json import number, read_jobs, state_of_words
+from ciuic.slurm.scheduler.queue import SlurmQueue
+from ciuic.slurm.scheduler.slurm_json import number, read_jobs, state_of_words
+from ciuic.states import JobState
 from tests.slurm.scheduler.test_queue import JOB, Clients, ok
 
 KEPT = Path(__file__).resolve().parents[2] / "data" / "slurm_json"

@@ -6,21 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from contract.files import FileLock
-from contract.hostlist import expand
-from contract.layout import RunDir
-from contract.states import JobState
-from slurm.job import write_job
-from slurm.processes import Found, Role
-from slurm.scheduler.find import Finding, find_attempt
-from slurm.scheduler.job_states import Row, state_of
-from slurm.scheduler.nodes import parse_sinfo
-from slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
-from slurm.scheduler.squeue import Answer, ask, parse_sacct, parse_scontrol, parse_squeue
-from slurm.scheduler.timeouts import Patience
-from slurm.submission.submit import classify
-from tests.contract.coded import Coded
-from tests.slurm.conftest import config_of
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.job import write_job
+from ciuic.slurm.local_jobs import Found, Role
+from ciuic.slurm.scheduler.find import Finding, find_attempt
+from ciuic.slurm.scheduler.job_states import Row, state_of
+from ciuic.slurm.scheduler.nodes import parse_sinfo
+from ciuic.slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
+from ciuic.slurm.scheduler.squeue import Answer, ask, parse_sacct, parse_scontrol, parse_squeue
+from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.submission.submit import classify
+from ciuic.states import JobState
+from ciuic.system.files import FileLock
+from ciuic.system.hostlist import expand
+from tests.messages.coded import Coded
+from tests.trials import config_of
 from tests.waiting import wait_for
 
 
@@ -423,7 +423,9 @@ def test_a_squeue_without_configuration_says_what_is_missing(monkeypatch, conf, 
 def test_cancel_also_ends_what_a_starting_job_forks_meanwhile(monkeypatch):
     controller, task = Found(pid=1, role=Role.CONTROLLER), Found(pid=2, role=Role.TASK)
     searches, ended = iter([[controller], [controller, task], [task]]), []
-    monkeypatch.setattr("slurm.processes.find", lambda *_: next(searches))
-    monkeypatch.setattr("slurm.processes.end", lambda _run, _attempt, item, _signal: ended.append(item))
+    monkeypatch.setattr("ciuic.slurm.local_jobs.find", lambda *_: next(searches))
+    monkeypatch.setattr(
+        "ciuic.slurm.local_jobs.end", lambda _run, _attempt, item, _signal: ended.append(item)
+    )
     assert LocalQueue().cancel(JOB, force=True)
     assert ended == [controller, task]

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from contract.states import JobState
-from slurm.agent._custom.script.steps import user_steps
-from slurm.scheduler import nodes, squeue
-from slurm.scheduler.queue import SlurmQueue
-from slurm.scheduler.timeouts import Patience
+from ciuic.agent.command.sbatch.steps import user_steps
+from ciuic.slurm.scheduler import nodes, squeue
+from ciuic.slurm.scheduler.queue import SlurmQueue
+from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.states import JobState
 from tests.codes import has
 from tests.slurm.scheduler.test_queue import JOB, Clients, ok
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import load
-from contract.layout import RunDir
-from slurm.submission.submit import render_dry_run
+from ciuic.config import load
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.submission.submit import render_dry_run
 
 HERE = Path(__file__).resolve().parents[3]
 RECIPES = sorted((HERE / "configs").glob("*.toml"))

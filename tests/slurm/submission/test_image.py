@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import ConfigError, RunConfig, parse
-from contract.layout import RunDir
-from slurm.cli.recipe_warnings import doubts
-from slurm.submission.container import inside
-from slurm.submission.create import submission_problems
-from slurm.submission.request import build_request
-from supervisor.doctor.container import judge_unpacking, probe_container
+from ciuic.cli.launch.recipe_warnings import doubts
+from ciuic.config import ConfigError, RunConfig, parse
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.submission.container import inside
+from ciuic.slurm.submission.create import submission_problems
+from ciuic.slurm.submission.request import build_request
+from ciuic.supervisor.doctor.container import judge_unpacking, probe_container
 
 HERE = Path(__file__).resolve().parents[3]
 RECIPE = (HERE / "image" / "Dockerfile").read_text()

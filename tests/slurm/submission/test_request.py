@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from contract.layout import RunDir
-from slurm.sbatch.shell import DETECT_GRACE, exit_trap
-from slurm.submission.request import build_request
-from slurm.submission.submit import render_dry_run
-from tests.slurm.conftest import config_of
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.sbatch.shell import DETECT_GRACE, exit_trap
+from ciuic.slurm.submission.request import build_request
+from ciuic.slurm.submission.submit import render_dry_run
+from tests.trials import config_of
 
 SCRIPT = """#!/bin/bash
 

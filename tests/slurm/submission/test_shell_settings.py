@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import ConfigError, load
-from contract.config.sections.job import Job
-from contract.layout import RunDir
-from contract.messages import code_of
-from slurm import search_paths
-from slurm.cli.recipe_warnings import doubts
-from slurm.submission.create import create_run
-from slurm.submission.dropped_variables import dropped_variable_warnings
-from slurm.submission.local_gpus import gpu_problems, gpu_variables
-from slurm.submission.request import build_request
-from tests.slurm.conftest import config_of
+from ciuic.cli.launch.recipe_warnings import doubts
+from ciuic.config import ConfigError, load
+from ciuic.config.sections.job import Job
+from ciuic.formats.layout import RunDir
+from ciuic.messages import code_of
+from ciuic.slurm import search_paths
+from ciuic.slurm.submission.create import create_run
+from ciuic.slurm.submission.dropped_variables import dropped_variable_warnings
+from ciuic.slurm.submission.local_gpus import gpu_problems, gpu_variables
+from ciuic.slurm.submission.request import build_request
+from tests.trials import config_of
 
 RECIPES = sorted((Path(__file__).parents[3] / "configs").glob("*.toml"))
 REPORT = "import json, os; open(f\"seen-{os.environ['RANK']}\", 'w').write(json.dumps(dict(os.environ)))"

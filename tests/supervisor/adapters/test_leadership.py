@@ -9,18 +9,24 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from supervisor.adapters.journal import JournalWriter
-from supervisor.adapters.leadership import OvertakenError, RefusedError, current_holder, read_holder, take
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.adapters.journal import JournalWriter
+from ciuic.supervisor.adapters.leadership import (
+    OvertakenError,
+    RefusedError,
+    current_holder,
+    read_holder,
+    take,
+)
 from tests.codes import has
-from tests.supervisor.conftest import bare_run
+from tests.supervisor.runs import bare_run
 from tests.waiting import wait_for
 
 HOLD = """
 import sys, time
 from pathlib import Path
-from contract.layout import Root
-from supervisor.adapters.leadership import take
+from ciuic.formats.layout import Root
+from ciuic.supervisor.adapters.leadership import take
 leadership = take(Root(path=Path(sys.argv[1])))
 print(leadership.epoch, flush=True)
 while True:

@@ -4,10 +4,10 @@ import itertools
 import threading
 from pathlib import Path
 
-from contract.layout import RunDir
-from contract.states import JobState
-from slurm.scheduler.queue import JobSeen
-from supervisor.adapters.queues import Queues
+from ciuic.formats.layout import RunDir
+from ciuic.slurm.scheduler.queue import JobSeen
+from ciuic.states import JobState
+from ciuic.supervisor.adapters.queues import Queues
 from tests.codes import has
 from tests.supervisor.core.world import small_config
 from tests.waiting import wait_for

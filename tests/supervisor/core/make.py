@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.replay import fold
-from contract.protocol.control import Control
-from contract.protocol.exits import WorkerExit
-from contract.protocol.heartbeat import Beat, WorkerBeat
-from contract.states import AgentPhase, ControlPhase, JobState, Phase
-from supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.control import Control
+from ciuic.formats.protocol.exits import WorkerExit
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
+from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
 
 NOW = 10_000.0
 

@@ -4,19 +4,19 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import RunConfig
-from contract.decoding import from_json
-from contract.protocol import heartbeat
-from contract.protocol._capabilities import Capability, flags_of, words_of
-from contract.protocol.requests import Request, RequestKind
-from contract.states import Phase, Source, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model._capabilities import capabilities
-from supervisor.core.model.actions import Answer
-from supervisor.core.model.observation import Observation
-from supervisor.core.model.serialization import bounded
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.resuming import resume_method
+from ciuic.config import RunConfig
+from ciuic.formats.decoding import from_json
+from ciuic.formats.protocol import heartbeat
+from ciuic.formats.protocol.capabilities import Capability, flags_of, words_of
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.states import Phase, Source, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.actions import Answer
+from ciuic.supervisor.core.model.capabilities import capabilities
+from ciuic.supervisor.core.model.observation import Observation
+from ciuic.supervisor.core.model.serialization import bounded
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.resuming import resume_method
 from tests.supervisor.core.make import NOW, bare, history, node, seen, worker
 
 ALL = words_of([sum(Capability)])
@@ -86,7 +86,7 @@ def test_a_program_that_records_its_resume_point_needs_no_declaration():
 
 
 def test_only_the_presumption_reads_the_kind_of_job():
-    core = Path(__file__).parents[3] / "supervisor/core"
+    core = Path(__file__).parents[3] / "supervisor/ciuic/supervisor/core"
     assert [path.name for path in core.rglob("*.py") if "job.command" in path.read_text()] == [
         "_capabilities.py"
     ]

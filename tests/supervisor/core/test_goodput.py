@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from supervisor.core.alerting.digest import digests
-from supervisor.core.model._goodput import lost_time
-from supervisor.core.model.observation import CheckpointLook
-from supervisor.core.policy.observed_events import recovered
-from tests.supervisor.conftest import config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.supervisor.core.alerting.digest import digests
+from ciuic.supervisor.core.model.goodput import lost_time
+from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.policy.observed_events import recovered
 from tests.supervisor.core.make import failure, node, seen, worker
 from tests.supervisor.dashboard.scenes import history_of
+from tests.supervisor.runs import config_of
 
 START = 1000.0
 SAVED = CheckpointLook(step=80, attempt=1, generation=1, path="p")

@@ -5,10 +5,10 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from contract.journaling import _events as ev
-from contract.protocol.requests import RequestKind
-from contract.states import JobState, RunState
-from supervisor.view.replay import replay
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.requests import RequestKind
+from ciuic.states import JobState, RunState
+from ciuic.supervisor.view.replay import replay
 from tests.supervisor.core.world import World, small_config
 from tests.supervisor.view.outputs import status_of
 

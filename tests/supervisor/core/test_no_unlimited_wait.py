@@ -5,13 +5,13 @@ from itertools import combinations_with_replacement, product
 
 import pytest
 
-from contract.config import RunConfig
-from contract.journaling import _events as ev
-from contract.protocol.requests import RequestKind
-from contract.states import AgentPhase, JobState, Phase, Source, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.observation import JobLook, NodeSeen
-from supervisor.core.policy import suspensions
+from ciuic.config import RunConfig
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.requests import RequestKind
+from ciuic.states import AgentPhase, JobState, Phase, Source, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.observation import JobLook, NodeSeen
+from ciuic.supervisor.core.policy import suspensions
 from tests.matrix import cases
 from tests.supervisor.core import make
 from tests.supervisor.core.world import World

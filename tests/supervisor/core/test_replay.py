@@ -6,9 +6,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from contract.journaling import _events as ev
-from contract.states import JobState
-from supervisor.view.replay import replay
+from ciuic.formats.journal import events as ev
+from ciuic.states import JobState
+from ciuic.supervisor.view.replay import replay
 from tests.supervisor.core.world import World, small_config, training
 
 FAULTS = {

@@ -2,10 +2,10 @@
 
 import pytest
 
-from contract.journaling._events import GenerationIntended, Judged
-from contract.protocol.requests import RequestKind
-from contract.states import JobState, RunState
-from supervisor.core.model import actions as do
+from ciuic.formats.journal.events import GenerationIntended, Judged
+from ciuic.formats.protocol.requests import RequestKind
+from ciuic.states import JobState, RunState
+from ciuic.supervisor.core.model import actions as do
 from tests.codes import has
 from tests.matrix import cases
 from tests.supervisor.core.world import World, small_config, training

@@ -14,21 +14,21 @@ from pathlib import Path
 
 import pytest
 
-from contract.decoding import from_json
-from contract.journaling import _events as ev
-from contract.journaling.encoding import KINDS
-from contract.journaling.history import History
-from contract.journaling.replay import apply
-from contract.messages import code_of
-from contract.protocol.control import Control, Order
-from contract.states import ControlPhase, JobState
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook, Observation
-from supervisor.core.model.serialization import judgement, plain
-from supervisor.core.policy import notices
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.observed_events import news, recovered
+from ciuic.formats.decoding import from_json
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import KINDS
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import apply
+from ciuic.formats.protocol.control import Control, Order
+from ciuic.messages import code_of
+from ciuic.states import ControlPhase, JobState
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.serialization import judgement, plain
+from ciuic.supervisor.core.policy import notices
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.observed_events import news, recovered
 from tests.codes import outline
 from tests.supervisor.core.world import small_config
 

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from contract.config import RunConfig
-from contract.journaling import _events as ev
-from contract.protocol._training import Training
-from contract.states import Phase, Source, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.actions import PassOn
-from supervisor.core.policy.decide import decide
+from ciuic.config import RunConfig
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.training import Training
+from ciuic.states import Phase, Source, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.actions import PassOn
+from ciuic.supervisor.core.policy.decide import decide
 from tests.supervisor.core.make import NOW, history, node, seen, worker
 
 CONFIG = RunConfig.model_validate({"job": {"command": ["program"], "nodes": 2}})

@@ -2,12 +2,12 @@
 
 import pytest
 
-from contract.language import LANGUAGES
-from contract.messages import localize
-from contract.protocol.speed import Details
-from supervisor.core.detect.straggler import _blame
-from supervisor.core.messages.speed import advice, evidence, unmeasured
-from supervisor.core.model.speed import RankSpeed, diagnose
+from ciuic.formats.protocol.speed import Details
+from ciuic.messages import localize
+from ciuic.messages.language import LANGUAGES
+from ciuic.supervisor.core.detect.straggler import _blame
+from ciuic.supervisor.core.messages.speed import advice, evidence, unmeasured
+from ciuic.supervisor.core.model.speed import RankSpeed, diagnose
 
 pytestmark = pytest.mark.quick
 USUAL = {"data": 0.01, "forward": 0.3, "backward": 0.6, "optimizer": 0.05, "wait": 0.03, "other": 0.01}

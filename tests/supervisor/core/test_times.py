@@ -5,18 +5,18 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._happened import as_happened
-from contract.journaling.encoding import decode, encode
-from contract.journaling.replay import fold
-from contract.protocol._times import TIMES
-from supervisor.core.alerting.failures import recovered
-from supervisor.core.model._dating import dated
-from supervisor.core.model._goodput import lost_time, seconds_lost
-from supervisor.core.model.observation import CheckpointLook
-from supervisor.report.facts import attempt_facts
-from supervisor.report.timeline import stretches
-from supervisor.view.timeline import story
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.happened import as_happened
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.times import TIMES
+from ciuic.supervisor.core.alerting.failures import recovered
+from ciuic.supervisor.core.model.dating import dated
+from ciuic.supervisor.core.model.goodput import lost_time, seconds_lost
+from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.report.facts import attempt_facts
+from ciuic.supervisor.report.timeline import stretches
+from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.make import BEGUN, failure, node, seen, worker
 
 NOW = 2000.0

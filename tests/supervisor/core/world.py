@@ -6,26 +6,26 @@ It keeps the truth that the observation only shows: whether two jobs of the run 
 from dataclasses import dataclass, field, replace
 from typing import assert_never
 
-from contract.config import RunConfig
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode, encode
-from contract.journaling.history import History
-from contract.journaling.replay import apply, fold
-from contract.protocol.control import Control, Order, OrderKind
-from contract.protocol.exits import WorkerExit
-from contract.protocol.heartbeat import Beat, WorkerBeat
-from contract.protocol.requests import Request, RequestKind
-from contract.states import AgentPhase, ControlPhase, JobState, Phase, RunState, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.metrics_window import Curve, Row
-from supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
-from supervisor.core.model.serialization import judgement
-from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy import notices
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.dumps import carried_out
-from supervisor.core.policy.observed_events import news, recovered
+from ciuic.config import RunConfig
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import apply, fold
+from ciuic.formats.protocol.control import Control, Order, OrderKind
+from ciuic.formats.protocol.exits import WorkerExit
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, RunState, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.metrics_window import Curve, Row
+from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.model.verdict import Verdict
+from ciuic.supervisor.core.policy import notices
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.dumps import carried_out
+from ciuic.supervisor.core.policy.observed_events import news, recovered
 from tests.supervisor.core import make
 
 SAVE_EVERY = 4

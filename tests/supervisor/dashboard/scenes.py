@@ -5,23 +5,23 @@ import time
 from collections.abc import Mapping
 from contextlib import contextmanager
 
-from contract.config import RunConfig
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.replay import fold
-from contract.layout import Root
-from contract.protocol.control import Control
-from contract.protocol.heartbeat import Beat, WorkerBeat
-from contract.protocol.speed import Details
-from contract.states import AgentPhase, ControlPhase, JobState, Phase
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.observation import JobLook, NodeSeen, Observation
-from supervisor.dashboard.auth import Door, Place
-from supervisor.dashboard.publisher import Painter
-from supervisor.dashboard.server import Server
-from supervisor.view.snapshot import RunSeen, Shown
+from ciuic.config import RunConfig
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.layout import Root
+from ciuic.formats.protocol.control import Control
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.speed import Details
+from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.dashboard.auth import Door, Place
+from ciuic.supervisor.dashboard.publisher import Painter
+from ciuic.supervisor.dashboard.server import Server
+from ciuic.supervisor.view.last_poll import RunSeen, Shown
 from tests.ports import free_port
-from tests.supervisor.conftest import config_of
+from tests.supervisor.runs import config_of
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 PATIENCE = 60_000  # ms; a condition is waited for, and the machine may be busy

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from contract.layout import Root
-from supervisor.dashboard.auth import Door, Place, page_place
+from ciuic.formats.layout import Root
+from ciuic.supervisor.dashboard.auth import Door, Place, page_place
 from tests.ports import free_port
-from tests.supervisor.conftest import bare_run
 from tests.supervisor.dashboard.scenes import TOKEN, ask, look_at, page_of
+from tests.supervisor.runs import bare_run
 
 
 @pytest.fixture(scope="module")

@@ -6,25 +6,25 @@ import time
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import apply, fold
-from contract.messages import localize
-from contract.protocol.metrics import merged
-from supervisor.report.build import report_facts
-from supervisor.report.page import page as report_page
-from supervisor.view.run_view import build_view
-from supervisor.view.snapshot import RunSeen
-from supervisor.view.speed import speed_lines
-from supervisor.view.status import status_output
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import apply, fold
+from ciuic.formats.protocol.metrics import merged
+from ciuic.messages import localize
+from ciuic.supervisor.report.build import report_facts
+from ciuic.supervisor.report.page import page as report_page
+from ciuic.supervisor.view.last_poll import RunSeen
+from ciuic.supervisor.view.run_view import build_view
+from ciuic.supervisor.view.speed import speed_lines
+from ciuic.supervisor.view.status import status_output
 from tests.matrix import cases
 from tests.ports import free_port
-from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import failure
 from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, bars, history_of, look_at, page_of, timed
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
+from tests.supervisor.runs import bare_run
 from tests.supervisor.view.stored import append, stored_run
 from tests.supervisor.view.stored import events as stored_events
 from tests.waiting import wait_for

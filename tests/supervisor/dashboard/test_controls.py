@@ -3,16 +3,16 @@
 import json
 import time
 
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from supervisor.report.build import report_facts
-from supervisor.report.page import page as report_page
-from supervisor.view.snapshot import RunSeen
-from tests.supervisor.conftest import bare_run
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.supervisor.report.build import report_facts
+from ciuic.supervisor.report.page import page as report_page
+from ciuic.supervisor.view.last_poll import RunSeen
 from tests.supervisor.dashboard import scenes
 from tests.supervisor.dashboard.scenes import look_at, page_of
 from tests.supervisor.dashboard.test_browser import many, text_of, view, visit  # noqa: F401
 from tests.supervisor.report.long_run import long_run
+from tests.supervisor.runs import bare_run
 
 
 def test_the_link_opens_in_its_language_beside_the_cookies_of_other_pages(root, view, monkeypatch):  # noqa: F811

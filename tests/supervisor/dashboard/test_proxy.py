@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.ports import free_port
-from tests.supervisor.conftest import bare_run
 from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, ask, look_at, page_of
+from tests.supervisor.runs import bare_run
 from tests.waiting import wait_for
 
 DOCUMENTS = Path(__file__).resolve().parents[3] / "docs"

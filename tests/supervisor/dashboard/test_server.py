@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
-from supervisor.dashboard import server
-from supervisor.dashboard.auth import Place
-from supervisor.dashboard.channel import Channel
-from supervisor.dashboard.publisher import Painter
+from ciuic.supervisor.dashboard import server
+from ciuic.supervisor.dashboard.auth import Place
+from ciuic.supervisor.dashboard.channel import Channel
+from ciuic.supervisor.dashboard.publisher import Painter
 from tests.ports import free_port
 from tests.supervisor.dashboard.scenes import TOKEN, ask, cookie
 from tests.waiting import wait_for

@@ -10,26 +10,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from contract.journaling import _events as ev
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.protocol import metrics
-from contract.protocol.control import Control, Go, create_go, write_control
-from contract.protocol.heartbeat import encode
-from contract.states import ControlPhase, Phase
-from supervisor.core.detect.judge import judge
-from supervisor.core.model._goodput import failed_starts
-from supervisor.dashboard.channel import Channel
-from supervisor.dashboard.merge_patch import changes
-from supervisor.dashboard.node_history import Track
-from supervisor.dashboard.ranks import rank_map
-from supervisor.dashboard.snapshots import RunPicture, fleet
-from supervisor.report.curves import GrowingCurves
-from supervisor.view.snapshot import RunSeen, Shown
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol import metrics
+from ciuic.formats.protocol.control import Control, Go, create_go, write_control
+from ciuic.formats.protocol.heartbeat import encode
+from ciuic.states import ControlPhase, Phase
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.goodput import failed_starts
+from ciuic.supervisor.dashboard.channel import Channel
+from ciuic.supervisor.dashboard.merge_patch import changes
+from ciuic.supervisor.dashboard.node_history import Track
+from ciuic.supervisor.dashboard.ranks import rank_map
+from ciuic.supervisor.dashboard.snapshots import RunPicture, fleet
+from ciuic.supervisor.report.curves import GrowingCurves
+from ciuic.supervisor.view.last_poll import RunSeen, Shown
 from tests.supervisor.core.make import bare, failure, node, seen, worker
 from tests.supervisor.dashboard.scenes import ask, history_of, look_at, page_of
 from tests.supervisor.report.long_run import long_run
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.view.outputs import header_of, row_of, status_of
 
 VALUES = st.recursive(
@@ -171,7 +171,7 @@ def test_a_corrected_resume_step_gives_rows_back(root) -> None:
 
 
 def test_a_long_past_is_read_a_piece_at_a_time(root, monkeypatch) -> None:
-    monkeypatch.setattr("contract.protocol.metrics._BLOCK", 10_000)
+    monkeypatch.setattr("ciuic.formats.protocol.metrics._BLOCK", 10_000)
     run = long_run(root, steps=3000, faults=6)
     over = fold(JournalReader(run.journal).new())
     breaths = []

@@ -2,10 +2,10 @@
 
 import pytest
 
-from supervisor.dashboard.channel import dumped
-from supervisor.dashboard.current import list_row, speed_panel
-from supervisor.dashboard.merge_patch import changes
-from supervisor.view.run_view import build_view
+from ciuic.supervisor.dashboard.channel import dumped
+from ciuic.supervisor.dashboard.current import list_row, speed_panel
+from ciuic.supervisor.dashboard.merge_patch import changes
+from ciuic.supervisor.view.run_view import build_view
 from tests.supervisor.dashboard.scenes import look_at, timed
 from tests.supervisor.view.test_run_view import exported
 

@@ -7,23 +7,23 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.encoding import encode
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.messages import Message
-from contract.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence, write_evidence
-from contract.states import AgentPhase, JobState, Source
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.observation import JobLook
-from supervisor.core.model.serialization import judgement
-from supervisor.report.build import report_facts
-from supervisor.report.page import page as report_page
-from supervisor.view.snapshot import RunSeen
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import encode
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence, write_evidence
+from ciuic.messages import Message
+from ciuic.states import AgentPhase, JobState, Source
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.report.build import report_facts
+from ciuic.supervisor.report.page import page as report_page
+from ciuic.supervisor.view.last_poll import RunSeen
 from tests.supervisor.core.make import BEGUN, bare, events, failure
 from tests.supervisor.dashboard.scenes import history_of, look_at, page_of
 from tests.supervisor.dashboard.test_browser import text_of, view, visit  # noqa: F401
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.view.stored import append, crash, stored_run
 
 OUT_OF_MEMORY = (

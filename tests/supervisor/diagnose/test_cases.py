@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.diagnose.catalogue import load
-from supervisor.diagnose.live import diagnose_lines, the_gate
-from supervisor.diagnose.ranking import judge
-from supervisor.diagnose.scan import scan
+from ciuic.supervisor.diagnose.catalogue import load
+from ciuic.supervisor.diagnose.live import diagnose_lines, the_gate
+from ciuic.supervisor.diagnose.ranking import judge
+from ciuic.supervisor.diagnose.scan import scan
 
 MARK = "◀"
 CASES = {

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.diagnose.catalogue import SILENT, CatalogueError, Tier, catalogue_of, load, parse
-from supervisor.diagnose.lines import clean
-from supervisor.diagnose.lines import parse as parse_line
-from supervisor.diagnose.live import the_gate
+from ciuic.supervisor.diagnose.catalogue import SILENT, CatalogueError, Tier, catalogue_of, load, parse
+from ciuic.supervisor.diagnose.lines import clean
+from ciuic.supervisor.diagnose.lines import parse as parse_line
+from ciuic.supervisor.diagnose.live import the_gate
 
 SAMPLES = tomllib.loads((Path(__file__).parent / "samples.toml").read_text(encoding="utf-8"))
 CATALOGUE = load()

@@ -5,10 +5,10 @@ import secrets
 
 import pytest
 
-from supervisor.diagnose.lines import pieces
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.diagnose.run import diagnose
-from supervisor.diagnose.show import told
+from ciuic.supervisor.diagnose.lines import pieces
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.show import told
 
 CRASH = 'Traceback (most recent call last):\n  File "train.py", line 4, in <module>\nValueError: {}\n'
 KILL = "slurmstepd: error: *** {} ON n1 CANCELLED AT 2025-03-01T10:00:14 DUE TO TIME LIMIT ***"

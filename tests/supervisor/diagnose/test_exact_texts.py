@@ -5,15 +5,15 @@ from unittest.mock import Mock
 import pydantic
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import catalog
-from slurm.agent.workers.worker import new_worker
-from supervisor.core.alerting.failures import stopped
-from supervisor.core.detect.causes import End, explain
-from supervisor.core.model.verdict import Stop
-from supervisor.diagnose.catalogue import load
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.view.timeline import story
+from ciuic.agent.workers.worker import new_worker
+from ciuic.formats.journal import events as ev
+from ciuic.messages import catalog
+from ciuic.supervisor.core.alerting.failures import stopped
+from ciuic.supervisor.core.detect.causes import End, explain
+from ciuic.supervisor.core.model.verdict import Stop
+from ciuic.supervisor.diagnose.catalogue import load
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core import make
 from tests.supervisor.core.world import small_config
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.diagnose.catalogue import Tier, load
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.catalogue import Tier, load
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.diagnose.run import diagnose
 
 FAMILIES = tomllib.loads((Path(__file__).parent / "families.toml").read_text(encoding="utf-8"))
 GUESSED = [log for logs in FAMILIES["guessed"].values() for log in logs]

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.diagnose.run import diagnose
 
 LINES = tomllib.loads((Path(__file__).parent / "fatal_signals.toml").read_text(encoding="utf-8"))
 STACK = "    @     0x7f3a2c (unknown)\n" * 30

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.messages import text
-from supervisor.core.detect.causes import End, explain
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.diagnose.run import diagnose
+from ciuic.messages import text
+from ciuic.supervisor.core.detect.causes import End, explain
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.diagnose.run import diagnose
 
 LOGS = Path(__file__).parents[2] / "data" / "logs"
 EXPECTED = tomllib.loads((LOGS / "expected.toml").read_text(encoding="utf-8"))

@@ -4,8 +4,8 @@ import io
 
 import pytest
 
-from supervisor.diagnose.live import diagnose_lines
-from supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.live import diagnose_lines
+from ciuic.supervisor.diagnose.run import diagnose
 
 HEADER = 'Traceback (most recent call last):\n  File "train.py", line 4, in <module>\n    main()'
 NOTICES = [

@@ -7,14 +7,14 @@ import sys
 
 import pytest
 
-from supervisor.diagnose import progress
-from supervisor.diagnose.catalogue import load
-from supervisor.diagnose.live import the_gate
-from supervisor.diagnose.ranking import judge
-from supervisor.diagnose.read import blocks
-from supervisor.diagnose.run import Outcome, diagnose
-from supervisor.diagnose.scan import scan
-from supervisor.diagnose.show import told
+from ciuic.supervisor.diagnose import progress
+from ciuic.supervisor.diagnose.catalogue import load
+from ciuic.supervisor.diagnose.live import the_gate
+from ciuic.supervisor.diagnose.ranking import judge
+from ciuic.supervisor.diagnose.read import blocks
+from ciuic.supervisor.diagnose.run import Outcome, diagnose
+from ciuic.supervisor.diagnose.scan import scan
+from ciuic.supervisor.diagnose.show import told
 from tests.supervisor.diagnose.test_cases import CASES, MARK, logs_of
 
 LINES = [

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.run import diagnose
 
 CASES = tomllib.loads((Path(__file__).parent / "public.toml").read_text(encoding="utf-8"))
 

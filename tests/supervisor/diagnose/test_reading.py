@@ -12,16 +12,16 @@ import pytest
 from typer import Typer
 from typer.testing import CliRunner
 
-from contract.language import language, spoken
-from contract.layout import by_number
-from contract.states import Cause
-from supervisor.cli.commands.diagnose import diagnose as command
-from supervisor.diagnose.catalogue import load
-from supervisor.diagnose.lines import clean, parse, pieces
-from supervisor.diagnose.read import Problem, blocks, sources
-from supervisor.diagnose.run import diagnose
-from supervisor.diagnose.scan import gate_of, scan
-from supervisor.diagnose.timestamps import find_stamp
+from ciuic.cli.supervision.commands.diagnose import diagnose as command
+from ciuic.formats.layout import by_number
+from ciuic.messages.language import language, spoken
+from ciuic.states import Cause
+from ciuic.supervisor.diagnose.catalogue import load
+from ciuic.supervisor.diagnose.lines import clean, parse, pieces
+from ciuic.supervisor.diagnose.read import Problem, blocks, sources
+from ciuic.supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.scan import gate_of, scan
+from ciuic.supervisor.diagnose.timestamps import find_stamp
 from tests.supervisor.schemas import check
 
 OOM = "step 1 loss 2\n[rank3]: torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB\n"

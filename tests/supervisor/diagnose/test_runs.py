@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.diagnose.run import diagnose
+from ciuic.supervisor.diagnose.run import diagnose
 
 LOGS = Path(__file__).parents[2] / "data" / "logs"
 RUNS = {

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from contract._mounts import MountEntry
-from contract.config import RunConfig
-from contract.messages import Message
-from supervisor.doctor.finding import Finding, State, exit_code, report
-from supervisor.doctor.machine import MachineSeen, drivers, judge_machine
-from supervisor.doctor.packages import PackagesSeen, judge_packages
-from supervisor.doctor.slurm import SlurmSeen, judge_slurm, parse_config, probe_slurm
-from supervisor.doctor.storage import StorageSeen, judge_storage
+from ciuic.config import RunConfig
+from ciuic.messages import Message
+from ciuic.supervisor.doctor.finding import Finding, State, exit_code, report
+from ciuic.supervisor.doctor.machine import MachineSeen, drivers, judge_machine
+from ciuic.supervisor.doctor.packages import PackagesSeen, judge_packages
+from ciuic.supervisor.doctor.slurm import SlurmSeen, judge_slurm, parse_config, probe_slurm
+from ciuic.supervisor.doctor.storage import StorageSeen, judge_storage
+from ciuic.system.mounts import MountEntry
 
 SLURM = {
     "ClusterName": "c",

@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from contract.config import RunConfig, parse
-from contract.cuda_version import CudaSeen, Driver, TorchBuild
-from supervisor.doctor.cuda import cuda_finding
-from supervisor.doctor.finding import State
-from supervisor.doctor.gpus import probe_gpus
-from supervisor.doctor.slurm import SlurmSeen, judge_slurm
-from tests.cli import run_ciuic
-from tests.contract.test_cuda_version import torch_in
+from ciuic.config import RunConfig, parse
+from ciuic.supervisor.doctor.cuda import cuda_finding
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.gpus import probe_gpus
+from ciuic.supervisor.doctor.slurm import SlurmSeen, judge_slurm
+from ciuic.system.cuda_version import CudaSeen, Driver, TorchBuild
+from tests.commands import run_ciuic
+from tests.system.test_cuda_version import torch_in
 
 CPU, CUDA_13 = TorchBuild(version="2.13.0+cpu"), TorchBuild(version="2.13.0", cuda="13.0")
 OLD, NEW = Driver(cuda="12.4", release="550.54"), Driver(cuda="13.1")

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from contract.messages import Message
-from slurm.agent.startup import preflight_child
-from slurm.node import _logind
-from slurm.node._logind import Logind, read_logind
-from slurm.node.preflight import judge
-from supervisor.cli.commands.service import app
-from supervisor.doctor import __main__ as probes
-from supervisor.doctor._logout import judge_logout
-from supervisor.doctor.finding import State
-from supervisor.service.unit import Unit
+from ciuic.agent.startup import preflight_child
+from ciuic.cli.supervision import doctor_probe as probes
+from ciuic.cli.supervision.commands.service import app
+from ciuic.messages import Message
+from ciuic.node import logind
+from ciuic.node.logind import Logind, read_logind
+from ciuic.node.preflight import judge
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.logout import judge_logout
+from ciuic.supervisor.service.unit import Unit
 
 MAIN, DROP_INS = "etc/systemd/logind.conf", "systemd/logind.conf.d"
 STRICT = Logind(user="alice", lingers=False, removes_ipc=True, kills_processes=True)
@@ -29,7 +29,7 @@ def machine(tmp_path, monkeypatch):
     (tmp_path / "loginctl").write_text(f"#!/bin/sh\ncat {tmp_path}/running\n")
     (tmp_path / "loginctl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setattr(_logind, "_ASK_S", 60.0)
+    monkeypatch.setattr(logind, "_ASK_S", 60.0)
     users = {
         name: pwd.struct_passwd((name, "", uid, 0, "", "", "")) for name, uid in [("alice", 1000), ("d", 2)]
     }
@@ -106,7 +106,7 @@ def test_doctor_warns_of_lingering_only_for_a_user_service(installed, tmp_path, 
 )
 def test_the_installation_says_what_to_ask_the_administrator(seen, warnings, advice, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setattr(_logind, "read_logind", lambda _: seen)
+    monkeypatch.setattr(logind, "read_logind", lambda _: seen)
     monkeypatch.setattr(Unit, "_call", lambda *_: None)
     done = CliRunner().invoke(app, ["install", "--root", str(tmp_path), "--lang", "en"])
     assert (done.exit_code, done.output.count("Warning: ")) == (0, warnings)
@@ -126,5 +126,5 @@ def test_a_jobs_own_shared_memory_is_out_of_loginds_reach(tmp_path, device, priv
         (tmp_path / pid).mkdir()
         lines = ["22 1 8:1 / / rw - ext4 /dev/sda1 rw", f"25 22 {mounted} / /dev/shm rw - tmpfs tmpfs rw"]
         (tmp_path / pid / "mountinfo").write_text("\n".join(lines))
-    assert _logind.shm_is_private(tmp_path) is private
-    assert not _logind.shm_is_private(tmp_path / "hidden")
+    assert logind.shm_is_private(tmp_path) is private
+    assert not logind.shm_is_private(tmp_path / "hidden")

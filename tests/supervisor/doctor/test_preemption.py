@@ -2,8 +2,8 @@
 
 import pytest
 
-from supervisor.doctor.finding import State
-from supervisor.doctor.slurm import SlurmSeen, judge_slurm
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.slurm import SlurmSeen, judge_slurm
 from tests.codes import has
 from tests.supervisor.doctor.test_findings import SLURM, on_slurm
 

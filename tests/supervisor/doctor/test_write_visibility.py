@@ -5,8 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from supervisor.doctor.finding import State
-from supervisor.doctor.write_visibility import NewsSeen, Step, judge_news, measure_news, probe_news, step_of
+from ciuic.supervisor.doctor.finding import State
+from ciuic.supervisor.doctor.write_visibility import (
+    NewsSeen,
+    Step,
+    judge_news,
+    measure_news,
+    probe_news,
+    step_of,
+)
 
 TASK = {
     "SLURM_JOB_ID": "7",

@@ -11,16 +11,16 @@ import pytest
 from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.slack import NotifySlack
 
-from contract.config import ConfigError, parse
-from contract.config._receivers import in_effect, urls
-from contract.journaling import _events as ev
-from contract.masking import mask
-from contract.secrets import is_secret
-from supervisor.core.alerting.outbox import addressed
-from supervisor.notify.probe import try_receivers
+from ciuic.config import ConfigError, parse
+from ciuic.config.receivers import in_effect, urls
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.core.alerting.outbox import addressed
+from ciuic.supervisor.notify.probe import try_receivers
+from ciuic.system.masking import mask
+from ciuic.system.secrets import is_secret
 from tests.ports import free_port
-from tests.supervisor.conftest import config_of
 from tests.supervisor.notify.test_dispatcher import Office
+from tests.supervisor.runs import config_of
 from tests.supervisor.smtp import SmtpServer
 from tests.waiting import wait_for
 

@@ -4,14 +4,14 @@ import shlex
 
 import pytest
 
-from contract.config.sections.alerts import WeCom
-from contract.journaling._events import AlertQueued
-from contract.journaling.outbox import AlertState
-from contract.states import RunState
-from supervisor.core.alerting.outbox import Waiting, next_delivery
-from supervisor.core.policy.commands._sigterm import paused_alert
-from supervisor.notify.http import Letter
-from supervisor.notify.webhooks import robot_for
+from ciuic.config.sections.alerts import WeCom
+from ciuic.formats.journal.events import AlertQueued
+from ciuic.formats.journal.outbox import AlertState
+from ciuic.states import RunState
+from ciuic.supervisor.core.alerting.outbox import Waiting, next_delivery
+from ciuic.supervisor.core.policy.commands.sigterm import paused_alert
+from ciuic.supervisor.notify.http import Letter
+from ciuic.supervisor.notify.webhooks import robot_for
 from tests.supervisor.core.make import history
 
 ROOT = "/shared/my runs/it's"

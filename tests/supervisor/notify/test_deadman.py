@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from supervisor.notify.deadman import Ping
-from tests.supervisor.conftest import bare_run
+from ciuic.supervisor.notify.deadman import Ping
+from tests.supervisor.runs import bare_run
 from tests.waiting import freeze, wait_for
 
 

@@ -6,19 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from contract.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode
-from contract.journaling.replay import fold
-from supervisor.adapters.journal import JournalWriter
-from supervisor.adapters.leadership import take
-from supervisor.cli.tables import alert_notes
-from supervisor.core.alerting.outbox import addressed
-from supervisor.notify._dispatcher import AlertDispatcher
-from supervisor.view.status import held_back
+from ciuic.cli.supervision.tables import alert_notes
+from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode
+from ciuic.formats.journal.replay import fold
+from ciuic.supervisor.adapters.journal import JournalWriter
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.core.alerting.outbox import addressed
+from ciuic.supervisor.notify.dispatcher import AlertDispatcher
+from ciuic.supervisor.view.status import held_back
 from tests.matrix import cases
-from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
+from tests.supervisor.runs import bare_run, config_of
 from tests.waiting import wait_for
 from tests.webhook_server import Answer
 

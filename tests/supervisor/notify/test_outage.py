@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from supervisor.view.status import held_back
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.view.status import held_back
 from tests.supervisor.notify.test_dispatcher import Office, _alert, _bodies
 from tests.webhook_server import Answer
 

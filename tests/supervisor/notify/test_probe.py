@@ -3,7 +3,7 @@
 import os
 import subprocess
 
-from tests.cli import run_ciuic
+from tests.commands import run_ciuic
 from tests.supervisor.robots import DingTalkRobot
 from tests.supervisor.schemas import check
 from tests.webhook_server import Answer

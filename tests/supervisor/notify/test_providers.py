@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from contract.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
-from supervisor.core.alerting.providers import Fate, classify
-from supervisor.notify.http import Letter
-from supervisor.notify.webhooks import robot_for, without_mentions
+from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
+from ciuic.supervisor.core.alerting.providers import Fate, classify
+from ciuic.supervisor.notify.http import Letter
+from ciuic.supervisor.notify.webhooks import robot_for, without_mentions
 from tests.supervisor.notify.test_dispatcher import Office, _alert
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
 from tests.webhook_server import Answer, Robot
@@ -86,6 +86,6 @@ def test_digits_may_be_a_user_id_or_a_phone_number(monkeypatch, kind, part, fiel
     bodies = []
     robot = robot_for(kind(key_env="KEY", base_url="http://127.0.0.1:1"), {"KEY": "0123456789abcdef"})
     monkeypatch.setattr(robot, "_call", lambda _url, body, *_, **__: bodies.append(body))
-    monkeypatch.setattr("supervisor.notify.webhooks.send", lambda *_: SimpleNamespace(errcode=0))
+    monkeypatch.setattr("ciuic.supervisor.notify.webhooks.send", lambda *_: SimpleNamespace(errcode=0))
     robot.send(Letter(text="text", title="title", mentions=("oncall", "0123")))
     assert [bodies[0][part][name] for name in fields] == [["oncall", "0123"], ["0123"]]

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from contract.config._receivers import in_effect
-from contract.journaling import _events as ev
-from supervisor.view.status import held_back
-from tests.cli import run_ciuic
-from tests.supervisor.conftest import config_of
+from ciuic.config.receivers import in_effect
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.view.status import held_back
+from tests.commands import run_ciuic
 from tests.supervisor.notify.test_dispatcher import Office, _alert
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
+from tests.supervisor.runs import config_of
 from tests.supervisor.smtp import SmtpServer
 from tests.waiting import wait_for
 

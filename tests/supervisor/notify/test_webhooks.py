@@ -6,11 +6,11 @@ import socket
 
 import pytest
 
-from contract.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
-from supervisor.core.alerting.providers import SERVICES, Fate, classify
-from supervisor.core.messages.truncate import cut
-from supervisor.notify.http import Letter
-from supervisor.notify.webhooks import robot_for
+from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
+from ciuic.supervisor.core.alerting.providers import SERVICES, Fate, classify
+from ciuic.supervisor.core.messages.truncate import cut
+from ciuic.supervisor.notify.http import Letter
+from ciuic.supervisor.notify.webhooks import robot_for
 from tests.codes import has
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer, Proxy
 from tests.webhook_server import Answer

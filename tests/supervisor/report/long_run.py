@@ -5,10 +5,10 @@ import math
 import random
 from collections.abc import Iterator
 
-from contract.journaling import _events as ev
-from contract.journaling.encoding import encode
-from contract.layout import Root, RunDir
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import encode
+from ciuic.formats.layout import Root, RunDir
+from tests.supervisor.runs import bare_run, config_of
 
 BEGAN = 1_760_000_000.0
 CAUSES = ("hang", "node-failure", "traceback", "comm-timeout", "gpu-error", "loss-spike")

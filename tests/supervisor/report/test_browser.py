@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from contract.messages import text
-from supervisor.report.build import report_facts
-from supervisor.report.curves import Curves
-from supervisor.report.facts import report_output
-from supervisor.report.page import page
-from supervisor.view.outputs import rendered
-from supervisor.view.run_view import build_view
+from ciuic.messages import text
+from ciuic.supervisor.report.build import report_facts
+from ciuic.supervisor.report.curves import Curves
+from ciuic.supervisor.report.facts import report_output
+from ciuic.supervisor.report.page import page
+from ciuic.supervisor.view.outputs import rendered
+from ciuic.supervisor.view.run_view import build_view
 from tests.matrix import cases
 from tests.supervisor.dashboard.scenes import bars, look_at, timed
 from tests.supervisor.report.long_run import long_run

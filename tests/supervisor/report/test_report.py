@@ -7,18 +7,18 @@ import time
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.journal import Journal, JournalReader
-from contract.protocol.metrics import merged
-from supervisor.core.messages.failures import sentence
-from supervisor.core.model.status import step_of
-from supervisor.report.build import report_facts
-from supervisor.report.page import page
-from supervisor.view.load import read
-from supervisor.view.snapshot import RunSeen
-from tests.supervisor.conftest import bare_run
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal, JournalReader
+from ciuic.formats.protocol.metrics import merged
+from ciuic.supervisor.core.messages.failures import sentence
+from ciuic.supervisor.core.model.status import step_of
+from ciuic.supervisor.report.build import report_facts
+from ciuic.supervisor.report.page import page
+from ciuic.supervisor.view.last_poll import RunSeen
+from ciuic.supervisor.view.load import read
 from tests.supervisor.core.make import failure
 from tests.supervisor.report.long_run import long_run
+from tests.supervisor.runs import bare_run
 from tests.supervisor.schemas import check
 from tests.supervisor.view.outputs import row_of
 

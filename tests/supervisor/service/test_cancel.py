@@ -11,22 +11,22 @@ import time
 
 import pytest
 
-from contract.config import read_resolved
-from contract.files import FileLock, lock_is_held
-from contract.journaling import _events as ev
-from contract.journaling.journal import Journal, JournalReplacedError
-from contract.protocol.requests import RequestKind, read_requests
-from contract.states import JobState, RunState
-from slurm.job import write_job
-from slurm.scheduler import live_jobs
-from slurm.scheduler.queue import JobSeen
-from slurm.submission.create import beginning
-from supervisor.adapters.adoption import LostJob
-from supervisor.adapters.journal import JournalWriter
-from supervisor.adapters.queues import Queues
-from supervisor.service.cancel import cancel
+from ciuic.config import read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal, JournalReplacedError
+from ciuic.formats.protocol.requests import RequestKind, read_requests
+from ciuic.slurm.job import write_job
+from ciuic.slurm.scheduler import live_jobs
+from ciuic.slurm.scheduler.queue import JobSeen
+from ciuic.slurm.submission.create import beginning
+from ciuic.states import JobState, RunState
+from ciuic.supervisor.adapters.adoption import LostJob
+from ciuic.supervisor.adapters.journal import JournalWriter
+from ciuic.supervisor.adapters.queues import Queues
+from ciuic.supervisor.service.cancel import cancel
+from ciuic.system.files import FileLock, lock_is_held
 from tests.matrix import cases
-from tests.supervisor.conftest import bare_run, config_of, history
+from tests.supervisor.runs import bare_run, config_of, history
 from tests.waiting import wait_for
 
 STORY = [
@@ -85,7 +85,9 @@ def two_attempts(root):
 
 def test_a_running_job_is_adopted_after_any_damage(root, monkeypatch):
     run = two_attempts(root)
-    monkeypatch.setattr("slurm.scheduler.queue.LocalQueue._look", lambda *_: JobSeen(state=JobState.RUNNING))
+    monkeypatch.setattr(
+        "ciuic.slurm.scheduler.queue.LocalQueue._look", lambda *_: JobSeen(state=JobState.RUNNING)
+    )
     whole = run.journal.read_bytes()
     for data in [None, *truncations(whole), *with_one_line_damaged(whole)]:
         store(run, data)
@@ -178,7 +180,7 @@ def test_a_request_without_room_still_cancels(harness, monkeypatch):
 
     harness.gate(1)
     run = harness.standin(ranks=1)
-    monkeypatch.setattr("supervisor.service.client.write_request", full)
+    monkeypatch.setattr("ciuic.supervisor.service.client.write_request", full)
     assert (cancel(harness.root, run.directory, wait_s=60, say=print).ok, run.alive()) == (True, [])
     assert [request.kind for request in read_requests(run.directory)] == [RequestKind.CANCEL]
 

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.code import read_code
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.code import read_code
 from tests.waiting import wait_for
 
 PROGRAM = """

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from contract.files import FileLock
-from contract.layout import Root
-from supervisor.adapters.leadership import current_holder, take
-from supervisor.service._cron_start import variables
-from supervisor.service._crontab import log_of
-from tests.cli import run_ciuic
+from ciuic.formats.layout import Root
+from ciuic.supervisor.adapters.leadership import current_holder, take
+from ciuic.supervisor.service.cron_start import variables
+from ciuic.supervisor.service.crontab import log_of
+from ciuic.system.files import FileLock
 from tests.cluster.site.build import CONTAINED
+from tests.commands import run_ciuic
 from tests.harness.harness import Harness
 from tests.waiting import wait_for
 

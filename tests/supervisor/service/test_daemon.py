@@ -10,16 +10,16 @@ import time
 
 import pytest
 
-from contract.config import dump, read_resolved
-from contract.files import create_json
-from contract.journaling import _events as ev
-from contract.journaling.journal import Journal
-from slurm.submission.request import attempt_tag
-from slurm.submission.submit import Submitted, submit_attempt
+from ciuic.config import dump, read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal
+from ciuic.slurm.submission.request import attempt_tag
+from ciuic.slurm.submission.submit import Submitted, submit_attempt
+from ciuic.system.files import create_json
 from tests.harness.harness import UNMANAGED
 from tests.matrix import cases
 from tests.standin import expected_losses
-from tests.supervisor.conftest import bare_run
+from tests.supervisor.runs import bare_run
 from tests.waiting import wait_for
 
 

@@ -8,12 +8,12 @@ from datetime import datetime
 
 import pytest
 
-from contract.config import read_resolved
-from contract.journaling import _events as ev
-from supervisor.dashboard.history import incident_rows, past
-from supervisor.report.page import page
-from supervisor.view.load import read
-from supervisor.view.run_view import view_of
+from ciuic.config import read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.dashboard.history import incident_rows, past
+from ciuic.supervisor.report.page import page
+from ciuic.supervisor.view.load import read
+from ciuic.supervisor.view.run_view import view_of
 from tests.waiting import wait_for
 
 LOGGING = """

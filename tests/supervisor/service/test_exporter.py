@@ -12,11 +12,11 @@ from importlib.resources import files
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from contract.journaling import _events as ev
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import apply, fold
-from supervisor.service.exporter import _Runs
-from supervisor.view.snapshot import RunSeen
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import apply, fold
+from ciuic.supervisor.service.exporter import _Runs
+from ciuic.supervisor.view.last_poll import RunSeen
 from tests.ports import free_port
 from tests.supervisor.grafana import queries
 from tests.supervisor.report.long_run import long_run

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import read_resolved
-from contract.journaling import _events as ev
-from contract.protocol.evidence import read_evidence
-from slurm.submission.create import first_attempt
+from ciuic.config import read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.evidence import read_evidence
+from ciuic.slurm.submission.create import first_attempt
 from tests.standin import expected_losses
 from tests.waiting import freeze, wait_for
 

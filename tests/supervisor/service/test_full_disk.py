@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from contract.files import FileLock, lock_is_held
-from contract.journaling import _events as ev
-from contract.journaling.journal import Journal, JournalReader
-from supervisor.adapters.leadership import take
-from supervisor.service import full_disk
-from supervisor.service.daemon import Clocks, make_world
-from supervisor.service.reconcile import Supervision
-from tests.supervisor.conftest import bare_run, config_of, history
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal, JournalReader
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.service import full_disk
+from ciuic.supervisor.service.daemon import Clocks, make_world
+from ciuic.supervisor.service.reconcile import Supervision
+from ciuic.system.files import FileLock, lock_is_held
+from tests.supervisor.runs import bare_run, config_of, history
 from tests.waiting import wait_for
 
 

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.waiting import wait_for
 
 

@@ -5,15 +5,15 @@ import re
 
 import pytest
 
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from slurm.agent.diagnostics.exporter import NodeCollector, Samples
-from supervisor.service.exporter import Exporter
-from supervisor.view.snapshot import RunSeen
-from tests.supervisor.conftest import bare_run
+from ciuic.agent.diagnostics.exporter import NodeCollector, Samples
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.supervisor.service.exporter import Exporter
+from ciuic.supervisor.view.last_poll import RunSeen
 from tests.supervisor.dashboard.scenes import look_at
 from tests.supervisor.grafana import BOARD, panels, queries
 from tests.supervisor.report.long_run import long_run
+from tests.supervisor.runs import bare_run
 
 NAME = re.compile(r"ciuic_[a-z_]+")
 

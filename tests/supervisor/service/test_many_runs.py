@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.encoding import encode
-from contract.protocol.control import Control, write_control
-from contract.states import ControlPhase
-from supervisor.adapters.leadership import take
-from supervisor.service.daemon import make_world
-from supervisor.service.reconcile import Supervision
-from supervisor.service.thread_pool import Lanes, Turn
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import encode
+from ciuic.formats.protocol.control import Control, write_control
+from ciuic.states import ControlPhase
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.service.daemon import make_world
+from ciuic.supervisor.service.reconcile import Supervision
+from ciuic.supervisor.service.thread_pool import Lanes, Turn
+from tests.supervisor.runs import bare_run, config_of
 from tests.waiting import wait_for
 
 BEGUN = (

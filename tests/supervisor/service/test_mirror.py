@@ -2,11 +2,11 @@
 
 import shutil
 
-from contract.config import read_resolved
-from contract.copies.fetch import examine
-from contract.copies.report import read_report
-from contract.copies.target import Kind, open_store
-from contract.journaling import _events as ev
+from ciuic.config import read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.replicas.fetch import examine
+from ciuic.replicas.report import read_report
+from ciuic.replicas.target import Kind, open_store
 from tests.standin import expected_losses
 from tests.storage import CREDENTIALS, Fault, find_secrets
 from tests.waiting import wait_for

@@ -9,26 +9,26 @@ from types import SimpleNamespace
 
 import pytest
 
-from contract._run_id import supervisor_root
-from contract.config import ConfigError, RunConfig
-from contract.config.launchers import launcher_of
-from contract.protocol.control import Go, create_go
-from slurm.agent._custom.command_environment import for_joined
-from slurm.agent._network import Link
-from slurm.agent.workers.launch import place_of
-from slurm.cli._follow import Followed
-from slurm.scheduler._platform import PlatformQueue, current, exit_marker, node_name
-from slurm.scheduler.queue import Job
-from slurm.submission import _master
-from slurm.submission._identity import choose_supervisor, same_on_its_node
-from slurm.submission._platforms import position
-from slurm.submission.create import create_run, first_attempt
-from supervisor.adapters.leadership import OvertakenError, take
-from supervisor.cli._follow import _Follower
-from supervisor.cli._terminal import Terminal
-from supervisor.service._node import membership
-from supervisor.service._node.election import SILENT_S, START_S, Election
-from tests.cli import run_ciuic
+from ciuic.agent.command.command_environment import for_joined
+from ciuic.agent.network import Link
+from ciuic.agent.workers.launch import place_of
+from ciuic.cli.launch.follow import Followed
+from ciuic.cli.supervision.follow import _Follower
+from ciuic.cli.supervision.terminal import Terminal
+from ciuic.config import ConfigError, RunConfig
+from ciuic.config.launchers import launcher_of
+from ciuic.formats.protocol.control import Go, create_go
+from ciuic.formats.run_id import supervisor_root
+from ciuic.slurm.scheduler.platform import PlatformQueue, current, exit_marker, node_name
+from ciuic.slurm.scheduler.queue import Job
+from ciuic.slurm.submission import master as _master
+from ciuic.slurm.submission.create import create_run, first_attempt
+from ciuic.slurm.submission.identity import choose_supervisor, same_on_its_node
+from ciuic.slurm.submission.platforms import position
+from ciuic.supervisor.adapters.leadership import OvertakenError, take
+from ciuic.supervisor.service.node import membership
+from ciuic.supervisor.service.node.election import SILENT_S, START_S, Election
+from tests.commands import run_ciuic
 
 
 def variables(text):

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from contract.layout import Root
-from supervisor.service import daemon
+from ciuic.formats.layout import Root
+from ciuic.supervisor.service import daemon
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import sys
 import pytest
 import requests
 
-from tests.cli import run_ciuic
+from tests.commands import run_ciuic
 from tests.ports import free_ports
 from tests.supervisor.dashboard.scenes import TOKEN, cookie
 from tests.waiting import wait_for

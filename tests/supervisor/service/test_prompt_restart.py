@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.protocol.exits import write_exits
-from supervisor.adapters.leadership import take
-from supervisor.adapters.readers import kill_probe
-from supervisor.service.daemon import Clocks, Daemon, Options
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.formats.protocol.exits import write_exits
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.adapters.readers import kill_probe
+from ciuic.supervisor.service.daemon import Clocks, Daemon, Options
 from tests.supervisor.core.make import exit_of
 from tests.waiting import wait_for
 

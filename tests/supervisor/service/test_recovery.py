@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from contract.checkpoints.manifest import directories, read_resumes, retire
-from contract.journaling import _events as ev
+from ciuic.formats.checkpoints.manifest import directories, read_resumes, retire
+from ciuic.formats.journal import events as ev
 from tests.harness.harness import UNMANAGED
 from tests.standin import expected_losses
 from tests.waiting import freeze, wait_for

@@ -7,17 +7,17 @@ import subprocess
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.layout import Root, RunDir
-from slurm.job import declare_ended, write_job
-from slurm.location import Kind, job_paths, locate, record_location
-from slurm.scheduler import squeue
-from slurm.scheduler.live_jobs import live_jobs
-from supervisor.adapters.journal import JournalWriter
-from supervisor.service.relocation import _prepare_resume
-from tests.cli import run_ciuic
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import Root, RunDir
+from ciuic.slurm.job import declare_ended, write_job
+from ciuic.slurm.location import Kind, job_paths, locate, record_location
+from ciuic.slurm.scheduler import squeue
+from ciuic.slurm.scheduler.live_jobs import live_jobs
+from ciuic.supervisor.adapters.journal import JournalWriter
+from ciuic.supervisor.service.relocation import _prepare_resume
+from tests.commands import run_ciuic
 from tests.harness.harness import Harness
-from tests.supervisor.conftest import bare_run, config_of, history
+from tests.supervisor.runs import bare_run, config_of, history
 from tests.supervisor.view.stored import stored_run
 from tests.waiting import wait_for
 

@@ -4,7 +4,7 @@ import signal
 import threading
 import time
 
-from supervisor.service.signals import StopSignal
+from ciuic.supervisor.service.signals import StopSignal
 
 
 def test_a_signal_ends_the_wait_and_a_second_one_changes_nothing() -> None:

@@ -8,19 +8,19 @@ import pytest
 from typer.testing import CliRunner
 
 from ciuic import application
-from contract.journaling import _events as ev
-from contract.journaling.journal import Journal, JournalReader
-from contract.journaling.replay import fold
-from contract.protocol.control import Control, Go, create_go, read_control, write_control
-from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
-from contract.states import AgentPhase, ControlPhase, JobState, Phase, RunState
-from slurm.scheduler.queue import JobSeen
-from supervisor.adapters.leadership import take
-from supervisor.adapters.queues import Queues
-from supervisor.core.messages.translation import chinese
-from supervisor.service.daemon import make_world
-from supervisor.service.reconcile import Supervision
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal, JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.control import Control, Go, create_go, read_control, write_control
+from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat
+from ciuic.slurm.scheduler.queue import JobSeen
+from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, RunState
+from ciuic.supervisor.adapters.leadership import take
+from ciuic.supervisor.adapters.queues import Queues
+from ciuic.supervisor.core.messages.translation import chinese
+from ciuic.supervisor.service.daemon import make_world
+from ciuic.supervisor.service.reconcile import Supervision
+from tests.supervisor.runs import bare_run, config_of
 from tests.waiting import wait_for
 
 MEMBERS, SPARE = ("n0", "n1"), "n2"

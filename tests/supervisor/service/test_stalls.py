@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from contract.journaling import _events as ev
+from ciuic.formats.journal import events as ev
 from tests.waiting import wait_for
 
 PROGRAM = Path(__file__).with_name("pausing.py")

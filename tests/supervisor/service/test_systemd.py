@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from supervisor.cli.commands.service import app
-from supervisor.service.systemd import credentials
-from supervisor.service.unit import Unit
+from ciuic.cli.supervision.commands.service import app
+from ciuic.supervisor.service.systemd import credentials
+from ciuic.supervisor.service.unit import Unit
 from tests.waiting import wait_for
 
 CHECKOUT = Path(__file__).parents[3]
@@ -125,7 +125,13 @@ def test_root_installs_the_service_for_a_directory_that_it_cannot_read(root, tmp
 @analyze
 def test_the_system_service_is_hardened() -> None:
     done = subprocess.run(
-        ["systemd-analyze", "security", "--offline=true", "--threshold=40", "supervisor/supervisor.service"],
+        [
+            "systemd-analyze",
+            "security",
+            "--offline=true",
+            "--threshold=40",
+            "supervisor/ciuic/supervisor/supervisor.service",
+        ],
         cwd=CHECKOUT,
         capture_output=True,
         text=True,

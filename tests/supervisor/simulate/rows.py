@@ -7,9 +7,9 @@ import random
 import typer
 from typer.testing import CliRunner
 
-from supervisor.cli.app import mount
-from supervisor.simulate.results import Result, simulate
-from supervisor.simulate.scenario import Scenario
+from ciuic.cli.supervision.app import mount
+from ciuic.supervisor.simulate.results import Result, simulate
+from ciuic.supervisor.simulate.scenario import Scenario
 
 # No budgets, no back-off, no time limit: what closed forms know nothing of.
 PATIENT = {

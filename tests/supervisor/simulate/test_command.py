@@ -5,8 +5,8 @@ import re
 import pytest
 from typer.testing import CliRunner
 
-from contract.config import load
-from contract.models.size import parameter_count
+from ciuic.config import load
+from ciuic.config.models.size import parameter_count
 from tests.supervisor.schemas import check
 from tests.supervisor.simulate.rows import APP
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from contract.snapshots.records import Tier
-from supervisor.simulate import closed_forms as forms
-from supervisor.simulate.ledger import Loss
-from supervisor.simulate.memory_costs import MemoryCosts, memory_costs
-from supervisor.simulate.memory_tier import MemoryTier
-from supervisor.simulate.results import sensitivity, simulate
-from supervisor.simulate.scenario import Scenario
-from supervisor.simulate.world import World
+from ciuic.formats.snapshots.records import Tier
+from ciuic.supervisor.simulate import closed_forms as forms
+from ciuic.supervisor.simulate.ledger import Loss
+from ciuic.supervisor.simulate.memory_costs import MemoryCosts, memory_costs
+from ciuic.supervisor.simulate.memory_tier import MemoryTier
+from ciuic.supervisor.simulate.results import sensitivity, simulate
+from ciuic.supervisor.simulate.scenario import Scenario
+from ciuic.supervisor.simulate.world import World
 from tests.matrix import cases
 from tests.supervisor.simulate.rows import PATIENT, stratified
 

@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 import pytest
 
-from contract.checkpoints.interval import best_interval
-from supervisor.simulate import closed_forms as forms
-from supervisor.simulate.presets import presets
-from supervisor.simulate.results import simulate
-from supervisor.simulate.scenario import Scenario
+from ciuic.formats.checkpoints.interval import best_interval
+from ciuic.supervisor.simulate import closed_forms as forms
+from ciuic.supervisor.simulate.presets import presets
+from ciuic.supervisor.simulate.results import simulate
+from ciuic.supervisor.simulate.scenario import Scenario
 from tests.matrix import cases
 from tests.supervisor.simulate.rows import asked, run
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from supervisor.simulate.ledger import Loss
-from supervisor.simulate.render import lines
-from supervisor.simulate.results import facts, simulate
-from supervisor.simulate.scenario import DAY_S, Scenario
+from ciuic.supervisor.simulate.ledger import Loss
+from ciuic.supervisor.simulate.render import lines
+from ciuic.supervisor.simulate.results import facts, simulate
+from ciuic.supervisor.simulate.scenario import DAY_S, Scenario
 
 
 def summary(**changes) -> dict:

@@ -7,19 +7,19 @@ from itertools import pairwise
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import Message, localize
-from supervisor.core.model import _goodput as goodput
-from supervisor.simulate import closed_forms as forms
-from supervisor.simulate import observations
-from supervisor.simulate.cluster import Cluster
-from supervisor.simulate.distributions import Law, parse
-from supervisor.simulate.faults import Faults, Streams, exact_kinds
-from supervisor.simulate.ledger import Loss, segment
-from supervisor.simulate.presets import presets
-from supervisor.simulate.results import Result, advice, facts, sensitivity, simulate
-from supervisor.simulate.scenario import DAY_S, Kind, Scenario
-from supervisor.simulate.world import World
+from ciuic.formats.journal import events as ev
+from ciuic.messages import Message, localize
+from ciuic.supervisor.core.model import goodput
+from ciuic.supervisor.simulate import closed_forms as forms
+from ciuic.supervisor.simulate import observations
+from ciuic.supervisor.simulate.cluster import Cluster
+from ciuic.supervisor.simulate.distributions import Law, parse
+from ciuic.supervisor.simulate.faults import Faults, Streams, exact_kinds
+from ciuic.supervisor.simulate.ledger import Loss, segment
+from ciuic.supervisor.simulate.presets import presets
+from ciuic.supervisor.simulate.results import Result, advice, facts, sensitivity, simulate
+from ciuic.supervisor.simulate.scenario import DAY_S, Kind, Scenario
+from ciuic.supervisor.simulate.world import World
 from tests.codes import has
 from tests.matrix import cases
 from tests.supervisor.simulate.rows import PATIENT, run

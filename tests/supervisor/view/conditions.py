@@ -2,17 +2,17 @@
 
 from dataclasses import dataclass, field, replace
 
-from contract.copies.report import Report
-from contract.copies.store import Trouble
-from contract.copies.target import Kind
-from contract.journaling import _events as ev
-from contract.journaling._checks import ResumeChecked
-from contract.journaling._warnings import Warned
-from contract.messages import Message
-from contract.protocol.runaway_output import RUNAWAY_OUTPUT
-from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
-from contract.states import AgentPhase, JobState
-from supervisor.core.model.observation import CheckpointNote, JobLook, Observation, ResumeFacts
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.journal.warnings import Warned
+from ciuic.formats.protocol.runaway_output import RUNAWAY_OUTPUT
+from ciuic.formats.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
+from ciuic.messages import Message
+from ciuic.replicas.report import Report
+from ciuic.replicas.store import Trouble
+from ciuic.replicas.target import Kind
+from ciuic.states import AgentPhase, JobState
+from ciuic.supervisor.core.model.observation import CheckpointNote, JobLook, Observation, ResumeFacts
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, node, seen, worker
 
 AT = {"attempt": 1, "generation": 1}

@@ -1,9 +1,9 @@
 """What `status` and the dashboard give for a history and an observation."""
 
-from supervisor.dashboard.current import header, list_row
-from supervisor.view.run_view import build_view
-from supervisor.view.snapshot import RunSeen, Shown
-from supervisor.view.status import status_output
+from ciuic.supervisor.dashboard.current import header, list_row
+from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.run_view import build_view
+from ciuic.supervisor.view.status import status_output
 
 
 def status_of(history, observation, verdict, config, now):

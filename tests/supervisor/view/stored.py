@@ -6,7 +6,7 @@ import shutil
 import time
 from pathlib import Path
 
-from contract.layout import Root, RunDir
+from ciuic.formats.layout import Root, RunDir
 
 STORED = Path(__file__).parents[2] / "data" / "written-before"
 

@@ -6,18 +6,18 @@ from dataclasses import replace
 import pytest
 import typer
 
-from contract.checkpoints.manifest import Manifest, Shard, digest_file, publish
-from contract.journaling import _events as ev
-from contract.journaling.encoding import encode
-from contract.protocol.code import write_code
-from contract.protocol.speed import Details
-from supervisor.adapters import leadership
-from supervisor.adapters.readers.rundir import Observer
-from supervisor.cli.commands.explain import explain
-from supervisor.core.model.observation import CheckpointLook
-from supervisor.view import load
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.cli.supervision.commands.explain import explain
+from ciuic.formats.checkpoints.manifest import Manifest, Shard, digest_file, publish
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import encode
+from ciuic.formats.protocol.code import write_code
+from ciuic.formats.protocol.speed import Details
+from ciuic.supervisor.adapters import leadership
+from ciuic.supervisor.adapters.readers.rundir import Observer
+from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.view import load
 from tests.supervisor.core.make import BEGUN, NOW, events, node, seen, worker
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.schemas import check
 from tests.supervisor.view.test_run_view import printed  # noqa: F401
 
@@ -162,7 +162,7 @@ def test_the_trainer_is_compared_across_installations_with_the_torch_of_its_chec
         publish(folder, Manifest(run=name, **at, **sizes, shards=shards, facts={"torch": version}))
         stage.observations[name] = timed(checkpoint=CheckpointLook(**at, path=str(folder)))
     differences = compared()[0]["differences"]
-    assert differences["code"] == {"trainer/step.py": ["a", "b"]}
+    assert differences["code"] == {"trainer/ciuic/trainer/step.py": ["a", "b"]}
     assert differences["libraries"] == {"torch": ["2.13", "2.9"]}
 
 

@@ -11,31 +11,31 @@ from types import SimpleNamespace
 import pytest
 
 import supervisor
-from contract.config import dump
-from contract.journaling import _events as ev
-from contract.journaling.encoding import encode
-from contract.language import LANGUAGES
-from contract.messages import localize
-from supervisor.adapters import leadership
-from supervisor.adapters.readers.rundir import Observer
-from supervisor.cli import _follow
-from supervisor.cli.commands.explain import explain
-from supervisor.cli.commands.report import report
-from supervisor.cli.commands.status import status
-from supervisor.core.messages._labels import labels
-from supervisor.core.model.actions import Tell
-from supervisor.core.model.condition import URGENT
-from supervisor.core.model.verdict import NOTICES
-from supervisor.view import load, run_view
-from supervisor.view.effective_state import coming, snapshot
-from supervisor.view.snapshot import RunSeen
+from ciuic.cli.supervision import follow
+from ciuic.cli.supervision.commands.explain import explain
+from ciuic.cli.supervision.commands.report import report
+from ciuic.cli.supervision.commands.status import status
+from ciuic.config import dump
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import encode
+from ciuic.messages import localize
+from ciuic.messages.language import LANGUAGES
+from ciuic.supervisor.adapters import leadership
+from ciuic.supervisor.adapters.readers.rundir import Observer
+from ciuic.supervisor.core.messages.labels import labels
+from ciuic.supervisor.core.model.actions import Tell
+from ciuic.supervisor.core.model.condition import URGENT
+from ciuic.supervisor.core.model.verdict import NOTICES
+from ciuic.supervisor.view import load, run_view
+from ciuic.supervisor.view.effective_state import coming, snapshot
+from ciuic.supervisor.view.last_poll import RunSeen
 from tests.matrix import cases
-from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.core.make import events, history
 from tests.supervisor.core.world import alerts_for
 from tests.supervisor.dashboard.conftest import browser  # noqa: F401
 from tests.supervisor.dashboard.scenes import page_of
 from tests.supervisor.dashboard.test_browser import view, visit  # noqa: F401
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.schemas import check
 from tests.supervisor.view.conditions import SCENES
 from tests.supervisor.view.test_run_view import exported, printed  # noqa: F401
@@ -81,11 +81,11 @@ def followed(run, scene, monkeypatch, capsys):
         run.journal.write_bytes(b"".join(journal_lines(scene)))
 
     with monkeypatch.context() as patch:
-        patch.setattr(_follow.ForegroundSupervisor, "ensure", lambda _: "")
-        patch.setattr(_follow, "_leave_on_signals", lambda _: None)
+        patch.setattr(follow.ForegroundSupervisor, "ensure", lambda _: "")
+        patch.setattr(follow, "_leave_on_signals", lambda _: None)
         # Not `time.sleep` itself, which other threads of this process call too.
-        patch.setattr(_follow, "time", SimpleNamespace(**vars(time) | {"sleep": end_run}))
-        _follow.follow(_follow.Followed(run=run, interrupts=None, seq=0, attempt=1))
+        patch.setattr(follow, "time", SimpleNamespace(**vars(time) | {"sleep": end_run}))
+        follow.follow(follow.Followed(run=run, interrupts=None, seq=0, attempt=1))
     return capsys.readouterr().err
 
 

@@ -5,20 +5,20 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.states import JobState
-from supervisor.cli.commands.explain import explain
-from supervisor.cli.commands.report import report
-from supervisor.cli.commands.status import status
-from supervisor.core.alerting import failures
-from supervisor.core.alerting.digest import digests
-from supervisor.core.model._goodput import lost_time, seconds_per_step
-from supervisor.core.model.observation import JobLook
-from supervisor.core.policy import observed_events, suspensions
-from supervisor.view.timeline import story
-from tests.supervisor.conftest import config_of
+from ciuic.cli.supervision.commands.explain import explain
+from ciuic.cli.supervision.commands.report import report
+from ciuic.cli.supervision.commands.status import status
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.states import JobState
+from ciuic.supervisor.core.alerting import failures
+from ciuic.supervisor.core.alerting.digest import digests
+from ciuic.supervisor.core.model.goodput import lost_time, seconds_per_step
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.policy import observed_events, suspensions
+from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.make import BEGUN, failure, node, seen, worker
+from tests.supervisor.runs import config_of
 from tests.supervisor.schemas import check
 from tests.supervisor.view.stored import append, stored_run
 from tests.supervisor.view.test_run_view import printed  # noqa: F401

@@ -8,22 +8,22 @@ import pytest
 from typer.testing import CliRunner
 
 from ciuic import application
-from contract.config import dump
-from contract.journaling import _events as ev
-from contract.journaling.journal import Journal
-from contract.protocol.control import Control, Go, create_go, write_control
-from contract.protocol.exits import WorkerExit, write_exits
-from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat
-from contract.states import AgentPhase, ControlPhase, Phase, RunState, VerdictKind
-from supervisor.core.messages.translation import chinese
-from supervisor.core.model import actions as do
-from supervisor.view.effective_state import coming
-from supervisor.view.load import Reading, read
-from supervisor.view.run_view import view_of
-from supervisor.view.snapshot import RunSeen
-from supervisor.view.unmanaged import shown_by_files
+from ciuic.config import dump
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.file import Journal
+from ciuic.formats.protocol.control import Control, Go, create_go, write_control
+from ciuic.formats.protocol.exits import WorkerExit, write_exits
+from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat
+from ciuic.states import AgentPhase, ControlPhase, Phase, RunState, VerdictKind
+from ciuic.supervisor.core.messages.translation import chinese
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.view.effective_state import coming
+from ciuic.supervisor.view.last_poll import RunSeen
+from ciuic.supervisor.view.load import Reading, read
+from ciuic.supervisor.view.run_view import view_of
+from ciuic.supervisor.view.unmanaged import shown_by_files
 from tests.codes import has
-from tests.supervisor.conftest import bare_run, config_of
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.view.outputs import header_of
 
 NODES = ("n0", "n1")

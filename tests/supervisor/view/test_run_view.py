@@ -15,36 +15,36 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.messages import Message, join, with_codes
-from contract.messages.compose import because
-from contract.protocol._training import Training
-from contract.protocol.heartbeat import encode, read_beat
-from contract.protocol.metrics import merged
-from contract.states import Phase, Source, VerdictKind
-from slurm.agent._custom.progress.curve import CurveWriter
-from supervisor.adapters.readers.checkpoints import CheckpointReader
-from supervisor.cli.commands.explain import explain
-from supervisor.cli.commands.report import report
-from supervisor.cli.commands.status import status
-from supervisor.cli.tables import show_run
-from supervisor.core.alerting.digest import digests
-from supervisor.core.alerting.failures import recovered
-from supervisor.core.messages._labels import label as label_of
-from supervisor.core.model.actions import Wait
-from supervisor.core.model.verdict import Verdict
-from supervisor.dashboard.publisher import Painter
-from supervisor.dashboard.snapshots import RunPicture, fleet
-from supervisor.service.exporter import _Runs
-from supervisor.view import unmanaged
-from supervisor.view.run_view import build_view
-from supervisor.view.snapshot import RunSeen
-from supervisor.view.summary import next_line, situation
-from tests.cli import Command
+from ciuic.agent.command.progress.curve import CurveWriter
+from ciuic.cli.supervision.commands.explain import explain
+from ciuic.cli.supervision.commands.report import report
+from ciuic.cli.supervision.commands.status import status
+from ciuic.cli.supervision.tables import show_run
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.heartbeat import encode, read_beat
+from ciuic.formats.protocol.metrics import merged
+from ciuic.formats.protocol.training import Training
+from ciuic.messages import Message, join, with_codes
+from ciuic.messages.compose import because
+from ciuic.states import Phase, Source, VerdictKind
+from ciuic.supervisor.adapters.readers.checkpoints import CheckpointReader
+from ciuic.supervisor.core.alerting.digest import digests
+from ciuic.supervisor.core.alerting.failures import recovered
+from ciuic.supervisor.core.messages.labels import label as label_of
+from ciuic.supervisor.core.model.actions import Wait
+from ciuic.supervisor.core.model.verdict import Verdict
+from ciuic.supervisor.dashboard.publisher import Painter
+from ciuic.supervisor.dashboard.snapshots import RunPicture, fleet
+from ciuic.supervisor.service.exporter import _Runs
+from ciuic.supervisor.view import unmanaged
+from ciuic.supervisor.view.last_poll import RunSeen
+from ciuic.supervisor.view.run_view import build_view
+from ciuic.supervisor.view.summary import next_line, situation
+from tests.commands import Command
 from tests.ports import free_port
-from tests.supervisor.conftest import config_of
 from tests.supervisor.dashboard.scenes import TOKEN, ask, look_at
+from tests.supervisor.runs import config_of
 from tests.supervisor.schemas import check
 from tests.supervisor.service.test_exporter import samples, scrape
 from tests.supervisor.view.stored import (

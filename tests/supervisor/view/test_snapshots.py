@@ -5,20 +5,20 @@ from dataclasses import replace
 
 import pytest
 
-from contract.checkpoints import manifest
-from contract.language import LANGUAGES
-from contract.messages import Message, localize, with_codes
-from contract.protocol.heartbeat import encode, read_beat
-from contract.snapshots.records import FLUSHED
-from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
-from contract.states import JobState
-from supervisor.cli.commands.checkpoints import checkpoints
-from supervisor.cli.commands.explain import explain
-from supervisor.cli.commands.report import report
-from supervisor.cli.commands.status import status
-from supervisor.core.model.observation import JobLook
-from supervisor.dashboard.snapshots import RunPicture
-from supervisor.view import unmanaged
+from ciuic.cli.supervision.commands.checkpoints import checkpoints
+from ciuic.cli.supervision.commands.explain import explain
+from ciuic.cli.supervision.commands.report import report
+from ciuic.cli.supervision.commands.status import status
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.protocol.heartbeat import encode, read_beat
+from ciuic.formats.snapshots.records import FLUSHED
+from ciuic.formats.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
+from ciuic.messages import Message, localize, with_codes
+from ciuic.messages.language import LANGUAGES
+from ciuic.states import JobState
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.dashboard.snapshots import RunPicture
+from ciuic.supervisor.view import unmanaged
 from tests.supervisor.schemas import check
 from tests.supervisor.view.stored import append, checkpoint, crash, events, stored_run, write_journal
 from tests.supervisor.view.test_run_view import printed, snapshot  # noqa: F401
@@ -78,8 +78,8 @@ def test_an_old_run_has_neither_a_tier_nor_snapshots(root, printed):  # noqa: F8
 @pytest.mark.parametrize(("lang", "mode", "step"), [("en", Mode.LOCAL, 123), ("zh", Mode.OFF, -1)])
 def test_status_shows_the_newest_snapshot_and_what_is_wrong(root, printed, monkeypatch, lang, mode, step):  # noqa: F811
     run = stored_run(root)
-    monkeypatch.setattr("supervisor.adapters.readers.rundir.lock_is_held", lambda _: True)
-    monkeypatch.setattr("supervisor.view.load._job", lambda *_: RUNNING)
+    monkeypatch.setattr("ciuic.supervisor.adapters.readers.rundir.lock_is_held", lambda _: True)
+    monkeypatch.setattr("ciuic.supervisor.view.load._job", lambda *_: RUNNING)
     path = run.attempt(1).beat("0")
     said = SnapshotReport(mode=mode, reason=WHY, step=step, held_bytes=2_000_000)
     path.write_bytes(encode(replace(read_beat(path), health={SNAPSHOTS: said.encode()})))

@@ -6,23 +6,23 @@ from dataclasses import replace
 import pytest
 from prometheus_client import generate_latest
 
-from contract.journaling import _events as ev
-from contract.protocol._training import Training
-from contract.states import Phase, Source
-from supervisor.core.detect.judge import judge
-from supervisor.core.model._goodput import lost_time
-from supervisor.core.model.serialization import judgement
-from supervisor.dashboard.snapshots import RunPicture
-from supervisor.report.facts import stalls
-from supervisor.service.exporter import _Runs
-from supervisor.view.labels import headline
-from supervisor.view.outputs import rendered
-from supervisor.view.run_view import build_view
-from supervisor.view.snapshot import RunSeen, Shown
-from supervisor.view.status import status_output
-from supervisor.view.summary import recommendation
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.training import Training
+from ciuic.states import Phase, Source
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.goodput import lost_time
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.dashboard.snapshots import RunPicture
+from ciuic.supervisor.report.facts import stalls
+from ciuic.supervisor.service.exporter import _Runs
+from ciuic.supervisor.view.labels import headline
+from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.outputs import rendered
+from ciuic.supervisor.view.run_view import build_view
+from ciuic.supervisor.view.status import status_output
+from ciuic.supervisor.view.summary import recommendation
 from tests.supervisor.core.make import NOW, history, node, seen, worker
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.schemas import check
 from tests.supervisor.service.test_exporter import samples
 

@@ -7,32 +7,32 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from ciuic_hook.resume._entries import Entry, Kind, write_entry
-from contract._run_id import command_record, own_supervisor_folder
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.messages import with_codes
-from contract.protocol.requests import Request, RequestKind
-from contract.states import JobState, Source
-from supervisor.adapters import leadership
-from supervisor.adapters.readers.saves import SavesReader
-from supervisor.cli._follow import backoff_line
-from supervisor.cli.commands.status import status
-from supervisor.cli.run_list import runs_view
-from supervisor.core.alerting.failures import failed
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.actions import SetState
-from supervisor.core.model.observation import LogLine
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.commands._sigterm import continued_alert
-from supervisor.core.policy.decide import decide
-from supervisor.view.labels import headline, signals_line
-from supervisor.view.load import Reading
-from supervisor.view.run_view import view_of
-from supervisor.view.status import run_row
-from supervisor.view.timeline import story
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.cli.supervision.commands.status import status
+from ciuic.cli.supervision.follow import backoff_line
+from ciuic.cli.supervision.run_list import runs_view
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.formats.run_id import command_record, own_supervisor_folder
+from ciuic.messages import with_codes
+from ciuic.states import JobState, Source
+from ciuic.supervisor.adapters import leadership
+from ciuic.supervisor.adapters.readers.saves import SavesReader
+from ciuic.supervisor.core.alerting.failures import failed
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.actions import SetState
+from ciuic.supervisor.core.model.observation import LogLine
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy.commands.sigterm import continued_alert
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.view.labels import headline, signals_line
+from ciuic.supervisor.view.load import Reading
+from ciuic.supervisor.view.run_view import view_of
+from ciuic.supervisor.view.status import run_row
+from ciuic.supervisor.view.timeline import story
+from ciuic_hook.shared.saves.ledger import Entry, Kind, write_entry
 from tests.supervisor.core.make import BEGUN, NOW, events, exit_of, failure, history, node, seen
+from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.view import stored
 from tests.supervisor.view.test_run_view import printed  # noqa: F401
 

@@ -2,7 +2,7 @@
 
 from functools import reduce
 
-from trainer.batch.controller import Summary, after_summary, usual_seconds
+from ciuic.trainer.batch.controller import Summary, after_summary, usual_seconds
 
 
 def after_step(state, figures, wanted):

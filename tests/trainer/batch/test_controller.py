@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from contract.config.sections.batch import Batch
+from ciuic.config.sections.batch import Batch
+from ciuic.trainer.batch.controller import Figures, State, after_oom
+from ciuic.trainer.batch.plan import Plan, configured
 from tests.matrix import pairwise
 from tests.trainer.batch.deciding import after_step
-from trainer.batch.controller import Figures, State, after_oom
-from trainer.batch.plan import Plan, configured
 
 BATCH = {"global_batch_size": 16, "micro_batch_size": 2}
 

@@ -8,11 +8,11 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from contract import config as configuration
+from ciuic import config as configuration
+from ciuic.cli.trainer.app import app
+from ciuic.trainer.batch.fit import Trial, cache_file, keep, kept, largest, next_size, search, try_size
 from tests.matrix import cases
 from tests.supervisor.schemas import check
-from trainer.batch.fit import Trial, cache_file, keep, kept, largest, next_size, search, try_size
-from trainer.cli.app import app
 
 
 @pytest.mark.parametrize("most", [1, 2, 7, 64, 100])
@@ -74,8 +74,8 @@ def small(tmp_path, monkeypatch):
             raise KeyboardInterrupt
         return Trial(micro_batch=size, fits=True, peak=1, tokens_per_s=1.0, limit=memory)
 
-    monkeypatch.setattr("contract.config.load", lambda *_: config)
-    monkeypatch.setattr("trainer.batch.fit.try_size", trial)
+    monkeypatch.setattr("ciuic.config.load", lambda *_: config)
+    monkeypatch.setattr("ciuic.trainer.batch.fit.try_size", trial)
     return tried
 
 

@@ -5,13 +5,13 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from contract.config import read_resolved
-from contract.memory.estimate import estimate_memory
+from ciuic.cli.trainer.app import app
+from ciuic.config import read_resolved
+from ciuic.config.memory.estimate import estimate_memory
+from ciuic.trainer.batch.fit import Trial, cache_file, try_size
 from tests.gpu.device import ENVIRONMENT
 from tests.matrix import cases
 from tests.trainer.test_memory_estimate import SHARDED, WIDE, case
-from trainer.batch.fit import Trial, cache_file, try_size
-from trainer.cli.app import app
 
 SETTINGS = {
     "zero-3": case(WIDE, stage=3, zero=SHARDED),
@@ -48,7 +48,9 @@ def test_a_trial_holds_the_share_of_one_rank_of_all_nodes(gpu_bench, monkeypatch
 
 def test_the_answer_says_how_it_was_measured(bench, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr("trainer.batch.fit.try_size", lambda *given: Trial(micro_batch=given[2], fits=True))
+    monkeypatch.setattr(
+        "ciuic.trainer.batch.fit.try_size", lambda *given: Trial(micro_batch=given[2], fits=True)
+    )
     run = bench(batch={"global_batch_size": 4})
     command = ["fit", str(run.run.config)]
     assert json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)["method"] == "node"

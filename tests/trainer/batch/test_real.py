@@ -2,7 +2,7 @@
 
 import pytest
 
-from contract.messages import restore_codes
+from ciuic.messages import restore_codes
 from tests.matrix import cases
 from tests.trainer.reshape.test_reshape import train_until
 
@@ -11,13 +11,13 @@ pytestmark = pytest.mark.train
 STEADY = {"kind": "constant", "warmup": 0}
 # The plan that each rank starts with instead of the configured one.
 UNEVEN = """
-import trainer.preload, trainer.batch.control as control
-from trainer.batch.plan import Plan
+import ciuic.trainer.preload, ciuic.trainer.batch.control as control
+from ciuic.trainer.batch.plan import Plan
 control.configured = lambda batch, ranks: Plan(samples={samples}[ranks], micro_steps={micro_steps})
 """
 # One rank has no memory in this pass (counted from 1 over forward passes with a gradient).
 SHORT = """
-import os, trainer.preload, trainer.step as step
+import os, ciuic.trainer.preload, ciuic.trainer.step as step
 plain, calls = step.summed_loss, 0
 def short(engine, batch):
     global calls
@@ -158,7 +158,7 @@ def test_a_resume_continues_with_the_plan(bench):
 
 # A simulated clock: a sample takes one second on rank 0 and four on rank 1. benchmarks/balance.py slows a real rank.
 SLOW_RANK = """
-import os, types, trainer.preload, trainer.step as step, trainer.batch.clock as clock
+import os, types, ciuic.trainer.preload, ciuic.trainer.step as step, ciuic.trainer.batch.clock as clock
 plain, now = step.summed_loss, 0.0
 def timed(engine, batch):
     global now

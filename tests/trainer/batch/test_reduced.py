@@ -2,15 +2,15 @@
 
 import pytest
 
-from contract.config.sections.batch import Batch
-from contract.shapes.split import MICRO_BATCH_VARIABLE
+from ciuic.config.job_sizes.split import MICRO_BATCH_VARIABLE
+from ciuic.config.sections.batch import Batch
+from ciuic.trainer.batch.control import BatchControl
+from ciuic.trainer.batch.controller import State, after_oom
+from ciuic.trainer.batch.measure import Gauge
+from ciuic.trainer.batch.plan import Plan, divided
+from ciuic.trainer.batch.reduced import Reduced
+from ciuic.trainer.runtime.errors import NoMemoryError
 from tests.trainer.batch.test_real import FORWARD, SHORT
-from trainer.batch.control import BatchControl
-from trainer.batch.controller import State, after_oom
-from trainer.batch.measure import Gauge
-from trainer.batch.plan import Plan, divided
-from trainer.batch.reduced import Reduced
-from trainer.runtime.errors import NoMemoryError
 
 JOB = {"nodes": 3, "min_nodes": 2, "ranks_per_node": 1}
 BATCH = {"global_batch_size": 9, "micro_batch_size": 3}

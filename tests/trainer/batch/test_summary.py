@@ -5,11 +5,11 @@ from functools import partial
 
 import pytest
 
-from contract.config.sections.batch import Batch
+from ciuic.config.sections.batch import Batch
+from ciuic.trainer.batch.controller import Figures, State, most_samples
+from ciuic.trainer.batch.plan import Plan, configured
 from tests.trainer.batch.deciding import after_step
 from tests.trainer.runtime import programs
-from trainer.batch.controller import Figures, State, most_samples
-from trainer.batch.plan import Plan, configured
 
 RANKS = 5
 BATCH = {"global_batch_size": 40, "micro_batch_size": 2, "cooldown_steps": 0, "patience": 2}

@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
+from ciuic.config import read_resolved
 from ciuic_progress import page_from_environment
-from contract.config import read_resolved
 from tests.waiting import wait_for
 
 
@@ -14,9 +14,9 @@ def choose(worker, ranks, *, gated: int = -1, unreadable: str = "", by: int = -1
     Rank `gated` makes its n-th read only once the file `allow-n` or `allow-all` exists, and the file `rounds-R` grows
     with each agreement of rank R. Rank `by` cannot open files whose path contains `unreadable`.
     """
-    from trainer.checkpointing.resume import agree_on_resume
-    from trainer.runtime import team
-    from trainer.runtime.errors import RefusedError
+    from ciuic.trainer.checkpointing.resume import agree_on_resume
+    from ciuic.trainer.runtime import shared_reads
+    from ciuic.trainer.runtime.errors import RefusedError
 
     run, reads, plain_open, sums = worker.run.path, [], Path.open, ranks.sums
 
@@ -41,7 +41,7 @@ def choose(worker, ranks, *, gated: int = -1, unreadable: str = "", by: int = -1
             file.write(".")
         return sums(*numbers)
 
-    Path.open, ranks.sums, team._ROUND_S = counting_open, counting_sums, 0.02
+    Path.open, ranks.sums, shared_reads._ROUND_S = counting_open, counting_sums, 0.02
     try:
         chosen = agree_on_resume(read_resolved(worker.run.config), worker, ranks, page_from_environment())[1]
     except RefusedError as error:

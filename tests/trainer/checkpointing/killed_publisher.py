@@ -3,12 +3,12 @@
 import sys
 from pathlib import Path
 
-from contract.checkpoints.manifest import Manifest
-from contract.checkpoints.retention import Keep
-from contract.checkpoints.shards import write_shard
-from contract.layout import RunDir, checkpoint_name
+from ciuic.formats.checkpoints.manifest import Manifest
+from ciuic.formats.checkpoints.retention import Keep
+from ciuic.formats.checkpoints.shards import write_shard
+from ciuic.formats.layout import RunDir, checkpoint_name
+from ciuic.trainer.checkpointing.commit import prune, publish
 from tests import crash
-from trainer.checkpointing.commit import prune, publish
 
 KEPT = Keep(last=2, every_steps=5, best=1)
 

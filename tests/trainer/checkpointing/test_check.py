@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic_hook._runtime.verification.result import Check
-from contract.checkpoints import manifest
-from contract.journaling._events import GenerationResumed
-from contract.layout import RunDir
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.journal.events import GenerationResumed
+from ciuic.formats.layout import RunDir
+from ciuic_hook.shared.verification.result import Check
 from tests.end_to_end.test_upgrade import SMALL
 from tests.matrix import cases
 from tests.snapshots import Servers
@@ -21,8 +21,8 @@ slow = pytest.mark.slow
 
 BROKEN = """
 import os, torch
-from trainer.checkpointing import manager
-from trainer.reshape.partitions import inner_optimizer, places
+from ciuic.trainer.checkpointing import manager
+from ciuic.trainer.reshape.partitions import inner_optimizer, places
 def breaking(load):
     def broken(self, engine, *more):
         loaded = load(self, engine, *more)
@@ -107,7 +107,7 @@ def test_other_state_stops_the_run_unless_its_loss_is_accepted(run, fault):
 def test_a_lost_data_position_is_named_and_shows_in_the_first_batch(run):
     change(run, checkpoint={"accept_loss": ["data position"]})
     run.train(
-        CIUIC_TEST_BEFORE="from trainer.checkpointing import manager\nplain = manager.Progress\n"
+        CIUIC_TEST_BEFORE="from ciuic.trainer.checkpointing import manager\nplain = manager.Progress\n"
         "manager.Progress = lambda **fields: plain(**fields | {'position': 0})"
     )
     loaded, repeated = checks(run.run, 2)
@@ -124,7 +124,7 @@ def test_a_lost_data_position_is_named_and_shows_in_the_first_batch(run):
 )
 def test_a_repeated_step_that_differs_stops_the_run(run, code, kind):
     before = sorted(run.run.checkpoints.rglob("*"))
-    assert run.start(CIUIC_TEST_BEFORE=f"from trainer import loop, step\n{code}").codes()[0] == 77
+    assert run.start(CIUIC_TEST_BEFORE=f"from ciuic.trainer import loop, step\n{code}").codes()[0] == 77
     assert checks(run.run, 2) == [Check(3), Check(3, repeated_step=4, differs=(kind,), stops=True)]
     assert sorted(run.run.checkpoints.rglob("*")) == before
 
@@ -136,7 +136,7 @@ def test_a_repeated_step_that_differs_stops_the_run(run, code, kind):
         {"CIUIC_MAX_STEP": "3", "CIUIC_SKIP_WINDOWS": "[[24, 32]]"},
         {"CIUIC_SKIP_WINDOWS": "[[32, 40]]"},
         {
-            "CIUIC_TEST_BEFORE": "from trainer.live_settings import Hot, Orders\n"
+            "CIUIC_TEST_BEFORE": "from ciuic.trainer.live_settings import Hot, Orders\n"
             "Orders.hot = lambda _: {Hot.LR_FACTOR: 0.5}"
         },
     ],
@@ -200,7 +200,7 @@ def losing(engine):
     yield
     engine.module.lm_head.weight.data.zero_()
 def breaking(self, **progress):
-    if manager := sys.modules.get("trainer.checkpointing.manager"):
+    if manager := sys.modules.get("ciuic.trainer.checkpointing.manager"):
         manager.detaching_optimizer = losing
     mark(self, **progress)
 WorkerPage.mark = breaking

@@ -5,11 +5,11 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from contract.checkpoints.manifest import Bounds, candidates, directories, examine
-from contract.layout import RunDir, checkpoint_name
+from ciuic.formats.checkpoints.manifest import Bounds, candidates, directories, examine
+from ciuic.formats.layout import RunDir, checkpoint_name
+from ciuic.trainer.checkpointing.commit import prune
 from tests import crash
 from tests.trainer.checkpointing.killed_publisher import KEPT, content, save
-from trainer.checkpointing.commit import prune
 
 pytestmark = crash.needs_strace
 

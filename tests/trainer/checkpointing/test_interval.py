@@ -2,9 +2,9 @@
 
 import pytest
 
-from contract.checkpoints.interval import Failures, best_interval
-from contract.config.sections.checkpoint import Checkpoint
-from trainer.checkpointing.interval import Cadence
+from ciuic.config.sections.checkpoint import Checkpoint
+from ciuic.formats.checkpoints.interval import Failures, best_interval
+from ciuic.trainer.checkpointing.interval import Cadence
 
 
 class Clock:

@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from contract.checkpoints import manifest
-from supervisor.adapters.readers.saves import SavesReader
+from ciuic.formats.checkpoints import manifest
+from ciuic.supervisor.adapters.readers.saves import SavesReader
 
 pytestmark = [pytest.mark.train, pytest.mark.slow]
 
 JUMPS = """
-import dataclasses, trainer.preload, trainer.loop
-take = trainer.loop.take_step
+import dataclasses, ciuic.trainer.preload, ciuic.trainer.loop
+take = ciuic.trainer.loop.take_step
 def jumping(*args, step, **kwargs):
     return dataclasses.replace(take(*args, step=step, **kwargs), loss=2.0 if step < 27 else 5.0)
-trainer.loop.take_step = jumping
+ciuic.trainer.loop.take_step = jumping
 """
 
 

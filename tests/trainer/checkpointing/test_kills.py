@@ -4,14 +4,14 @@ import signal
 
 import pytest
 
-from contract.checkpoints import manifest
+from ciuic.formats.checkpoints import manifest
 
 pytestmark = [pytest.mark.train, pytest.mark.slow]
 
 # Dies at the n-th call of a function on one rank, before it begins or after it has returned.
 DYING = """
 import importlib, os, signal, threading
-import trainer.preload
+import ciuic.trainer.preload
 module, _, path = {target!r}.partition(":")
 owner = importlib.import_module(module)
 *parents, name = path.split(".")
@@ -33,16 +33,16 @@ if os.environ["RANK"] == "{rank}":
     setattr(owner, name, dying)
 """
 TAKE, WRITE, BYTES = (
-    "trainer.checkpointing.snapshot:HostCopies.take",
-    "trainer.checkpointing.writer:write_shard",
-    "trainer.checkpointing.commit:ShardFile.write",
+    "ciuic.trainer.checkpointing.host_copy:HostCopies.take",
+    "ciuic.trainer.checkpointing.writer:write_shard",
+    "ciuic.trainer.checkpointing.commit:ShardFile.write",
 )
 PUBLISH, PRUNE, REMOVE = (
-    "contract.checkpoints.manifest:publish",
-    "trainer.checkpointing.manager:prune",
-    "contract.checkpoints.manifest:remove",
+    "ciuic.formats.checkpoints.manifest:publish",
+    "ciuic.trainer.checkpointing.manager:prune",
+    "ciuic.formats.checkpoints.manifest:remove",
 )
-THREAD = "ciuic_hook._runtime.background:Background._run"
+THREAD = "ciuic_hook.shared.background:Background._run"
 # Of each save rank 0 has four files and rank 1 two: calls 5 to 8, or 3 and 4, are the second save's.
 POINTS = [
     (0, BYTES, 3, True), (1, BYTES, 3, False),  # the very first save

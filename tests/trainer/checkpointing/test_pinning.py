@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ciuic_hook._runtime.snapshots import arena
-from trainer.checkpointing.snapshot import HostCopies
+from ciuic.trainer.checkpointing.host_copy import HostCopies
+from ciuic_hook.shared.snapshots import arena
 
 
 @pytest.mark.parametrize("failing", ["cudaHostRegister", "cudaHostUnregister"])

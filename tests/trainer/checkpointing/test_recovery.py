@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from contract.checkpoints import manifest
-from contract.states import Phase
+from ciuic.formats.checkpoints import manifest
+from ciuic.states import Phase
 from tests.matrix import pairwise
 
 pytestmark = pytest.mark.train
@@ -93,7 +93,7 @@ def test_stopped_and_resumed_equals_uninterrupted(bench, world_size, dtype, stag
 
 # Every generator has its part in the loss, on each rank from a place of its own.
 DRAWING = """
-import os, random, numpy, torch, trainer.preload, trainer.step as step
+import os, random, numpy, torch, ciuic.trainer.preload, ciuic.trainer.step as step
 rank = int(os.environ["RANK"])
 random.seed(rank)
 numpy.random.seed(rank)
@@ -166,8 +166,8 @@ def test_killed_before_the_first_step_and_right_after_the_resume(bench, referenc
 
 IN_A_SHARD = """
 import os, signal
-import trainer.preload
-from trainer.checkpointing import writer as shards
+import ciuic.trainer.preload
+from ciuic.trainer.checkpointing import writer as shards
 write = shards.write_shard
 def dying(directory, name, fill, moved):
     if os.environ["RANK"] == "1" and "step-000000006" in directory.name:
@@ -178,7 +178,7 @@ shards.write_shard = dying
 """
 BEFORE_THE_MANIFEST = """
 import os, signal
-from contract.checkpoints import manifest
+from ciuic.formats.checkpoints import manifest
 publish = manifest.publish
 def dying(directory, content):
     if content.step == 6:

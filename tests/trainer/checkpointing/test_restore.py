@@ -7,12 +7,12 @@ import tomllib
 import pytest
 import tomli_w
 
-from contract import config as configuration
-from contract.checkpoints.manifest import Bounds, candidates
-from contract.copies.rate_limit import Pace
-from contract.copies.target import Kind, open_store
-from contract.states import ExitCode, Phase
-from supervisor.copies.send import Sender
+from ciuic import config as configuration
+from ciuic.formats.checkpoints.manifest import Bounds, candidates
+from ciuic.replicas.rate_limit import Pace
+from ciuic.replicas.target import Kind, open_store
+from ciuic.states import ExitCode, Phase
+from ciuic.supervisor.replication.send import Sender
 from tests.storage import CREDENTIALS, Fault, find_secrets
 
 pytestmark = pytest.mark.train

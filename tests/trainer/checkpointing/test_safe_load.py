@@ -11,11 +11,11 @@ import torch
 import xxhash
 from deepspeed.runtime.zero.config import ZeroStageEnum
 
-from ciuic_hook._runtime.global_generators import random_state, set_random_state
-from contract.checkpoints import manifest
-from trainer.export import export
-from trainer.runtime.errors import ReadError
-from trainer.runtime.safe_load import TRUSTED_CLASSES, UnsafeFileError, safe_load
+from ciuic.formats.checkpoints import manifest
+from ciuic.trainer.export import export
+from ciuic.trainer.runtime.errors import ReadError
+from ciuic.trainer.runtime.safe_load import TRUSTED_CLASSES, UnsafeFileError, safe_load
+from ciuic_hook.shared.training.global_generators import random_state, set_random_state
 
 
 class Call:

@@ -12,19 +12,19 @@ from pathlib import Path
 
 import pytest
 
-from contract import config as configuration
-from contract.checkpoints import manifest
-from contract.states import Cause, Phase
-from supervisor.core.detect.causes import cause_in
+from ciuic import config as configuration
+from ciuic.formats.checkpoints import manifest
+from ciuic.states import Cause, Phase
+from ciuic.supervisor.core.detect.causes import cause_in
+from ciuic.trainer.checkpointing.provenance import code_version, config_digest
 from tests.waiting import wait_for
-from trainer.checkpointing.provenance import code_version, config_digest
 
 pytestmark = pytest.mark.train
 
 # Rank 1's writing of every file waits for {gate} to go away.
 GATED = """
-import os, time, trainer.preload
-from trainer.checkpointing import writer as shards
+import os, time, ciuic.trainer.preload
+from ciuic.trainer.checkpointing import writer as shards
 write = shards.write_shard
 def gated(directory, name, fill, moved):
     while os.environ["RANK"] == "1" and os.path.exists({gate!r}):
@@ -272,8 +272,8 @@ def test_full_read_only_and_vanished(bench, tmp_path, request):
 
 
 OVER_QUOTA = """
-import os, trainer.preload
-from trainer.checkpointing import writer as shards
+import os, ciuic.trainer.preload
+from ciuic.trainer.checkpointing import writer as shards
 write = shards.write_shard
 def over(directory, name, fill, moved):
     if os.environ["RANK"] == "0" and os.path.exists(directory.parent.parent / "quota"):

@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from contract.checkpoints import manifest
-from contract.checkpoints.manifest import Manifest
-from contract.checkpoints.shards import write_shard
-from contract.states import Phase
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.checkpoints.manifest import Manifest
+from ciuic.formats.checkpoints.shards import write_shard
+from ciuic.states import Phase
+from ciuic.trainer.checkpointing.verification import first_flaw, share_of
+from ciuic.trainer.runtime.shared_reads import Member
 from tests.trainer.runtime import programs
 from tests.waiting import wait_for
-from trainer.checkpointing.verification import first_flaw, share_of
-from trainer.runtime.team import Member
 
 pytestmark = pytest.mark.train
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from ciuic.trainer.data.preparation.settings import Recipe
 from tests.corpus import prepare
-from trainer.data.preparation.settings import Recipe
 
 pytestmark = pytest.mark.train
 

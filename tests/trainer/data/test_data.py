@@ -8,22 +8,22 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from contract import files
-from contract.config.sections.data import INDEX, Corpus, Data, data_problem
-from contract.data.sampling import Sampler
-from tests.contract.coded import Coded, parts
+from ciuic.cli.trainer.app import app
+from ciuic.config.sections.data import INDEX, Corpus, Data, data_problem
+from ciuic.formats.data.sampling import Sampler
+from ciuic.system import files
+from ciuic.trainer.batch.plan import Plan
+from ciuic.trainer.data.batches import Batches
+from ciuic.trainer.data.corpora import Corpora
+from ciuic.trainer.data.ingest.errors import PrepareError
+from ciuic.trainer.data.preparation.settings import Recipe
+from ciuic.trainer.data.preparation.splits import held_out_documents
+from ciuic.trainer.data.reader import TokenReader
+from ciuic.trainer.runtime.errors import ConfigError
 from tests.corpus import prepare
+from tests.messages.coded import Coded, parts
 from tests.supervisor.schemas import check
 from tests.waiting import wait_for
-from trainer.batch.plan import Plan
-from trainer.cli.app import app
-from trainer.data.batches import Batches
-from trainer.data.corpora import Corpora
-from trainer.data.ingest.errors import PrepareError
-from trainer.data.preparation.settings import Recipe
-from trainer.data.preparation.splits import held_out_documents
-from trainer.data.reader import TokenReader
-from trainer.runtime.errors import ConfigError
 
 CPU = torch.device("cpu")
 BYTES = Recipe(vocab_size=0, validation_share=0.3)

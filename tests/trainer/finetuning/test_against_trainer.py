@@ -13,10 +13,10 @@ from transformers import (
 )
 from typer.testing import CliRunner
 
-from contract.config import read_resolved
+from ciuic.cli.trainer.app import app
+from ciuic.config import read_resolved
+from ciuic.trainer.data.corpora import open_split, order_of
 from tests.trainer.tiny_published import TEXT, model_folder
-from trainer.cli.app import app
-from trainer.data.corpora import open_split, order_of
 
 pytestmark = pytest.mark.train
 STEPS, BATCH, RATE = 10, 4, 3e-3

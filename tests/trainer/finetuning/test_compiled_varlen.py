@@ -3,11 +3,11 @@
 import pytest
 import torch
 
+from ciuic.trainer.modeling.tuning import compiled
+from ciuic.trainer.modeling.varlen import VARLEN
 from tests.gpu.simulated import flash
 from tests.gpu.varlen_cases import assert_equal, batch_of, engine_of
 from tests.matrix import cases
-from trainer.modeling._varlen import VARLEN
-from trainer.modeling.tuning import compiled
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:Dynamo detected a call")

@@ -4,19 +4,19 @@ import numpy as np
 import pytest
 import torch
 
-from contract.config.sections.data import SUPERVISED_BIT
-from contract.config.sections.memory import Memory
-from contract.config.sections.model import Model
+from ciuic.config.sections.data import SUPERVISED_BIT
+from ciuic.config.sections.memory import Memory
+from ciuic.config.sections.model import Model
+from ciuic.trainer.data.packed import Packed
+from ciuic.trainer.data.packed_reader import IGNORED, pack
+from ciuic.trainer.modeling.build import build_model, started_architecture
+from ciuic.trainer.modeling.moe_balance import Routers
+from ciuic.trainer.modeling.mtp import take_ahead_loss
+from ciuic.trainer.modeling.sparse_indexer import Indexers
+from ciuic.trainer.modeling.tuning import thrifty
+from ciuic.trainer.step import summed_loss
 from tests.conversation_shards import records_of
 from tests.trainer.tiny_published import model_settings
-from trainer.data.packed import Packed
-from trainer.data.packed_reader import IGNORED, pack
-from trainer.modeling.build import build_model, started_architecture
-from trainer.modeling.moe_balance import Routers
-from trainer.modeling.mtp import take_ahead_loss
-from trainer.modeling.sparse_indexer import Indexers
-from trainer.modeling.tuning import thrifty
-from trainer.step import summed_loss
 
 SLIDING = {"use_sliding_window": True, "sliding_window": 4, "max_window_layers": 1}
 # With many heads no two indexer scores tie at zero, so the choice is unique.

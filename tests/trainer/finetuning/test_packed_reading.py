@@ -5,16 +5,16 @@ import json
 import numpy as np
 import pytest
 
-from contract.config import parse
-from contract.config.sections.data import SUPERVISED_BIT
-from contract.copies.bucket import CREDENTIALS as NAMES
-from contract.copies.bucket import Bucket
-from contract.layout import RunDir
-from slurm.agent.startup.staging_child import stagers_of, turn
+from ciuic.agent.startup.staging_child import stagers_of, turn
+from ciuic.config import parse
+from ciuic.config.sections.data import SUPERVISED_BIT
+from ciuic.formats.layout import RunDir
+from ciuic.replicas.bucket import CREDENTIALS as NAMES
+from ciuic.replicas.bucket import Bucket
+from ciuic.trainer.data.corpora import open_split
+from ciuic.trainer.data.packed_reader import IGNORED
 from tests.conversation_shards import records_of, write_shards
 from tests.storage import CREDENTIALS
-from trainer.data.corpora import open_split
-from trainer.data.packed_reader import IGNORED
 
 LENGTH = 24
 STORED = records_of([2 + number * 7 % 33 for number in range(80)])

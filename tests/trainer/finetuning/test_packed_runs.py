@@ -2,9 +2,9 @@
 
 import pytest
 
-from contract.config import dump, read_resolved
-from contract.config.amend import amended
-from contract.config.sections.data import SUPERVISED_BIT
+from ciuic.config import dump, read_resolved
+from ciuic.config.amend import amended
+from ciuic.config.sections.data import SUPERVISED_BIT
 from tests.conversation_shards import records_of, write_shards
 
 pytestmark = pytest.mark.train

@@ -8,12 +8,12 @@ import torch
 from transformers import AutoModelForCausalLM
 from typer.testing import CliRunner
 
-from contract.config import dump, load
+from ciuic.cli.trainer.app import app
+from ciuic.config import dump, load
+from ciuic.trainer.export import export
 from tests.trainer.finetuning.test_against_trainer import conversations
 from tests.trainer.modeling.test_precision import FP16_IN_SOFTWARE
 from tests.trainer.tiny_published import model_folder
-from trainer.cli.app import app
-from trainer.export import export
 
 pytestmark = [pytest.mark.train, pytest.mark.slow]
 CONFIGS = Path(__file__).parents[3] / "configs"

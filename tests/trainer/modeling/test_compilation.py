@@ -8,18 +8,18 @@ from functools import partial
 import pytest
 import torch
 
+from ciuic.config.sections.memory import Memory
+from ciuic.config.sections.model import Model
+from ciuic.states import Phase
+from ciuic.trainer.modeling import compilation
+from ciuic.trainer.modeling.build import architecture, build_model, started_architecture
+from ciuic.trainer.modeling.compilation import compiler_of
+from ciuic.trainer.modeling.moe_balance import Routers
+from ciuic.trainer.modeling.tuning import compiled, thrifty
 from ciuic_progress import NullPage
-from contract.config.sections.memory import Memory
-from contract.config.sections.model import Model
-from contract.states import Phase
 from tests.matrix import cases
 from tests.trainer.modeling.test_later_families import V4
 from tests.trainer.tiny_published import model_settings
-from trainer.modeling import compilation
-from trainer.modeling.build import architecture, build_model, started_architecture
-from trainer.modeling.compilation import compiler_of
-from trainer.modeling.moe_balance import Routers
-from trainer.modeling.tuning import compiled, thrifty
 
 # torch's compiler hides these warnings itself, unless they are errors.
 pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:Dynamo detected a call")
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:Dy
 LAYERS = 10  # torch's own limit is 8 graphs
 TOKENS = torch.arange(32).view(2, 16)
 COUNTING = """
-import functools, json, os, torch, trainer.preload, trainer.loop as loop
+import functools, json, os, torch, ciuic.trainer.preload, ciuic.trainer.loop as loop
 from ciuic_progress import WorkerPage
 page, graphs = WorkerPage(os.environ["CIUIC_PAGE"]), []
 def counting(graph, inputs):

@@ -8,17 +8,17 @@ import pytest
 import torch
 from transformers.initialization import TORCH_INIT_FUNCTIONS
 
+from ciuic.trainer.modeling import weight_init
+from ciuic.trainer.modeling.build import build_model, config_class
 from tests.trainer.modeling.test_later_families import V4
 from tests.trainer.tiny_published import model_settings
-from trainer.modeling import weight_init
-from trainer.modeling.build import build_model, config_class
 
 MEBI = 1 << 20
 # Some 40 million parameters, 160 MB: what is allocated beside them does not hide a half of these.
 SHAPE = {"hidden_size": 512, "intermediate_size": 2048, "layers": 14, "dense_layers": 13, "vocab_size": 512}
 # Ends every rank right after its network is there, with what memory it took and what it holds.
 CONSTRUCTION = """
-import hashlib, json, os, sys, trainer.preload, torch, deepspeed, trainer.assembly as assembly
+import hashlib, json, os, sys, ciuic.trainer.preload, torch, deepspeed, ciuic.trainer.assembly as assembly
 import torch.distributed as dist
 def kilobytes(key):
     return int(next(line for line in open("/proc/self/status") if line.startswith(key)).split()[1])

@@ -9,15 +9,15 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torchao.float8.float8_linear import Float8Linear
 
-from contract.config.pretrained import shaped
-from contract.config.sections.model import Model
-from contract.config.sections.precision import Precision
-from contract.messages import localize
-from contract.models.fp8_share import fp8_share, fp8_summary
+from ciuic.config.models.fp8_share import fp8_share, fp8_summary
+from ciuic.config.pretrained import shaped
+from ciuic.config.sections.model import Model
+from ciuic.config.sections.precision import Precision
+from ciuic.messages import localize
+from ciuic.trainer.modeling.build import architecture, build_model, started_architecture
+from ciuic.trainer.modeling.precision import in_precision
 from tests.trainer.modeling.test_later_families import V4
 from tests.trainer.tiny_published import model_settings
-from trainer.modeling.build import architecture, build_model, started_architecture
-from trainer.modeling.precision import in_precision
 
 VOCABULARY, LENGTH = 320, 64
 SMALL = {"hidden_size": 64, "intermediate_size": 96, "moe_intermediate_size": 32, "routed_experts": 4}

@@ -7,15 +7,15 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from contract.config.pretrained import shaped
-from contract.config.sections.model import Model
-from tests.contract.coded import Coded
+from ciuic.config.pretrained import shaped
+from ciuic.config.sections.model import Model
+from ciuic.trainer.modeling.build import architecture, build_model, started_architecture
+from ciuic.trainer.modeling.precision import fits_fp8
+from ciuic.trainer.modeling.sparse_indexer import Indexers, _projections, _scores
+from ciuic.trainer.optim.muon import takes_muon
+from ciuic.trainer.optim.param_groups import decays
 from tests.matrix import cases
-from trainer.modeling.build import architecture, build_model, started_architecture
-from trainer.modeling.precision import fits_fp8
-from trainer.modeling.sparse_indexer import Indexers, _projections, _scores
-from trainer.optim.muon import takes_muon
-from trainer.optim.param_groups import decays
+from tests.messages.coded import Coded
 
 TOPK, LENGTH, VOCABULARY = 8, 32, 300
 SPARSE = Model(
@@ -109,7 +109,7 @@ def test_the_indexers_loss_is_the_reports():
 
 @pytest.mark.parametrize("chunk", [5, LENGTH])
 def test_the_loss_in_chunks_has_the_gradient_of_the_whole_and_saves_no_scores(monkeypatch, chunk):
-    monkeypatch.setattr("trainer.modeling.sparse_indexer._INDEXER_QUERIES", chunk)
+    monkeypatch.setattr("ciuic.trainer.modeling.sparse_indexer._INDEXER_QUERIES", chunk)
     ours, length = sparse_network(), LENGTH - 1  # unlike every other dimension
     indexers, records = Indexers(ours, SPARSE), torch.arange(length) < torch.tensor([[length], [17]])
     with indexers.watching():

@@ -3,12 +3,12 @@
 import pytest
 import torch
 
+from ciuic.trainer.modeling.moe_balance import load_of, sequence_loss
 from tests.matrix import cases
-from trainer.modeling.moe_balance import load_of, sequence_loss
 
 TEXT = {"data": {"evaluate_interval_steps": 0}, "precision": {"dtype": "fp32"}}
 BIASES = """
-import os, torch, trainer.preload, trainer.loop as loop
+import os, torch, ciuic.trainer.preload, ciuic.trainer.loop as loop
 train = loop.Training.train
 def recorded(self, progress):
     code = train(self, progress)
@@ -102,7 +102,7 @@ def test_biases_are_the_same_on_all_ranks_and_after_a_resume(bench, stage):
 def test_a_dropped_step_moves_no_bias(bench):
     """One step alone, whose loss is not finite: the load is told, the bias stays zero."""
     poison = """
-import trainer.preload, trainer.step as step
+import ciuic.trainer.preload, ciuic.trainer.step as step
 plain = step.summed_loss
 step.summed_loss = lambda engine, batch: plain(engine, batch) * float("nan")
 """

@@ -6,15 +6,15 @@ from transformers import AutoModelForCausalLM
 from transformers.modeling_layers import MtpModel
 from transformers.models.deepseek_v3.modeling_deepseek_v3 import DeepseekV3ForCausalLM
 
-from contract import config as configuration
-from contract.config.sections.memory import Memory
-from contract.config.sections.model import Model
+from ciuic import config as configuration
+from ciuic.config.sections.memory import Memory
+from ciuic.config.sections.model import Model
+from ciuic.trainer.export import export
+from ciuic.trainer.modeling.build import architecture, build_model
+from ciuic.trainer.modeling.mtp import take_ahead_loss
+from ciuic.trainer.modeling.tuning import thrifty
+from ciuic.trainer.step import summed_loss
 from tests.trainer.reshape.test_reshape import TOLERANCE, change, train_until
-from trainer.export import export
-from trainer.modeling.build import architecture, build_model
-from trainer.modeling.mtp import take_ahead_loss
-from trainer.modeling.tuning import thrifty
-from trainer.step import summed_loss
 
 pytestmark = pytest.mark.train
 

@@ -3,11 +3,11 @@
 import pytest
 import torch
 
-from contract.config.sections.precision import Precision
-from tests.contract.config.test_deepspeed import FP8_ZERO3
+from ciuic.config.sections.precision import Precision
+from ciuic.trainer.modeling.precision import check_precision, fits_fp8, in_precision
+from ciuic.trainer.runtime.errors import ConfigError
+from tests.config.test_deepspeed import FP8_ZERO3
 from tests.matrix import cases
-from trainer.modeling.precision import check_precision, fits_fp8, in_precision
-from trainer.runtime.errors import ConfigError
 
 
 @pytest.mark.parametrize(("dtype", "instead"), [("fp16", "use bf16"), ("fp8", "compute capability 8.9")])
@@ -88,7 +88,7 @@ def test_fp8_in_software_under_zero_3_trains_like_bf16(bench, steps, fall):
 
 
 FP16_IN_SOFTWARE = """
-import trainer.preload, deepspeed, torch
+import ciuic.trainer.preload, deepspeed, torch
 device = deepspeed.get_accelerator()
 formats = device.supported_dtypes()
 device.is_fp16_supported = lambda: True

@@ -9,20 +9,20 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from benchmarks.gpu.numerics import flops_per_token
-from contract import config as configuration
-from contract.config import hub
-from contract.config.pretrained import shaped
-from contract.config.sections.model import Model
-from contract.models.settings import ROPE_KEYS
-from contract.models.size import count
+from ciuic import config as configuration
+from ciuic.config import hub
+from ciuic.config.models.settings import ROPE_KEYS
+from ciuic.config.models.size import count
+from ciuic.config.pretrained import shaped
+from ciuic.config.sections.model import Model
+from ciuic.trainer.data.batches import stack
+from ciuic.trainer.data.corpora import open_split, order_of
+from ciuic.trainer.export import export
+from ciuic.trainer.modeling.build import build_model, started_architecture
+from ciuic.trainer.modeling.hf_weights import Published
+from ciuic.trainer.runtime.errors import ConfigError
 from tests.trainer.reshape.test_hub import loss_of
 from tests.trainer.tiny_published import model_folder, model_settings
-from trainer.data.batches import stack
-from trainer.data.corpora import open_split, order_of
-from trainer.export import export
-from trainer.modeling.build import build_model, started_architecture
-from trainer.modeling.hf_weights import Published
-from trainer.runtime.errors import ConfigError
 
 pytestmark = pytest.mark.train
 TIED = {"tie_word_embeddings": True}

@@ -7,14 +7,14 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from contract.states import ExitCode
+from ciuic.states import ExitCode
+from ciuic.trainer.modeling.hf_weights import Published
+from ciuic.trainer.runtime.errors import ConfigError
 from tests.matrix import cases
 from tests.trainer.modeling.test_later_families import V4
 from tests.trainer.modeling.test_published_models import built, change_config, theirs
 from tests.trainer.reshape.test_hub import in_fp8
 from tests.trainer.tiny_published import model_folder
-from trainer.modeling.hf_weights import Published
-from trainer.runtime.errors import ConfigError
 
 pytestmark = pytest.mark.train
 
@@ -26,7 +26,7 @@ SHORT = {
 }
 # Stores the weights as the engine gets them, and the bytes of tensors that this rank has read.
 RECORD = """
-import os, deepspeed, torch, trainer.modeling._weight_files as files
+import os, deepspeed, torch, ciuic.trainer.modeling.weight_files as files
 initialize, read, sizes = deepspeed.initialize, files._read, []
 def counted(*given):
     value = read(*given)
@@ -41,7 +41,7 @@ deepspeed.initialize, files._read = recorded, counted
 """
 # Rank 1 has its own copy of the folder, which is damaged before or after it is opened.
 DAMAGE = """
-import os, shutil, torch, trainer.assembly as assembly
+import os, shutil, torch, ciuic.trainer.assembly as assembly
 from safetensors.torch import save_file
 def damaging(load):
     def damaged(folder, *given):

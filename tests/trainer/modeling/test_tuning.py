@@ -10,15 +10,15 @@ import torch
 from torch.nn.attention import SDPBackend
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from contract.config.sections.memory import Memory
-from contract.config.sections.model import Model
+from ciuic.config.sections.memory import Memory
+from ciuic.config.sections.model import Model
+from ciuic.trainer.modeling.attention import kernel_for
+from ciuic.trainer.modeling.build import architecture, build_model
+from ciuic.trainer.modeling.head import ChunkedHead
+from ciuic.trainer.modeling.moe_balance import Routers
+from ciuic.trainer.modeling.tuning import thrifty
+from ciuic.trainer.step import summed_loss
 from tests.matrix import cases
-from trainer.modeling.attention import kernel_for
-from trainer.modeling.build import architecture, build_model
-from trainer.modeling.head import ChunkedHead
-from trainer.modeling.moe_balance import Routers
-from trainer.modeling.tuning import thrifty
-from trainer.step import summed_loss
 
 SMALL = Model(
     hidden_size=32,
@@ -161,12 +161,12 @@ def test_what_the_host_keeps_trains_alike(bench, stage):
 
 
 LEAVE_AFTER_TWO = """
-import trainer.preload
-from trainer.loop import Training
+import ciuic.trainer.preload
+from ciuic.trainer.loop import Training
 Training.finished = lambda self, progress: progress.step >= 2
 """
 COUNTS = """
-import json, os, threading, torch, trainer.preload, trainer.loop as loop
+import json, os, threading, torch, ciuic.trainer.preload, ciuic.trainer.loop as loop
 import torch.distributed as dist
 from torch.utils._python_dispatch import TorchDispatchMode
 counts = {"reads": 0, "collectives": 0}

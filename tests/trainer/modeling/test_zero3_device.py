@@ -19,13 +19,13 @@ def checked(*, model, **named):
 deepspeed.initialize = checked
 """
 LEAVE_BUFFER_BEHIND = """
-import trainer.assembly
-build = trainer.assembly.build_model
+import ciuic.trainer.assembly
+build = ciuic.trainer.assembly.build_model
 def misplaced(*given, **named):
     model = build(*given, **named)
     model.model.rotary_emb.inv_freq = model.model.rotary_emb.inv_freq.cpu()
     return model
-trainer.assembly.build_model = misplaced
+ciuic.trainer.assembly.build_model = misplaced
 """
 
 

@@ -39,12 +39,12 @@ def watched_forward(engine, *arguments, **named):
 partition_parameters.free_param, deepspeed.DeepSpeedEngine.forward = watched_free, watched_forward
 """
 WITHOUT_HOOKS = """
-import trainer.engine
-trainer.engine.free_released_weights = lambda model: None
+import ciuic.trainer.engine
+ciuic.trainer.engine.free_released_weights = lambda model: None
 timeout_s = 0
 """
 # As if every gradient bypassed the place where DeepSpeed gathers for the backward pass.
-NEVER_GATHERED = "import trainer.modeling.zero3_release as module; module._AVAILABLE = None\n"
+NEVER_GATHERED = "import ciuic.trainer.modeling.zero3_release as module; module._AVAILABLE = None\n"
 # Inductor's choice of what to save for the backward pass, without the minutes that its kernels take to compile.
 PARTITION_ONLY = """
 import torch

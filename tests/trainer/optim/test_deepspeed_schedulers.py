@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from contract.config import dump, parse, read_resolved
-from contract.config.amend import amended
-from contract.schedule import course_of
+from ciuic.config import dump, parse, read_resolved
+from ciuic.config.amend import amended
+from ciuic.config.schedule import course_of
 
 STEPS = 40
 RATE = 2e-4

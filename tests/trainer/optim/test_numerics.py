@@ -6,18 +6,18 @@ from itertools import product
 
 import pytest
 
-from contract.checkpoints import manifest
-from contract.config.sections.numerics import Numerics
-from contract.data.sampling import Taken
+from ciuic.config.sections.numerics import Numerics
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.data.sampling import Taken
+from ciuic.trainer.engine import loss_scale, lower_scale
+from ciuic.trainer.optim.grad_clip import Watch
+from ciuic.trainer.optim.step_guard import Fault, FaultKind, Guard
+from ciuic.trainer.runtime.errors import NumericsError
+from ciuic.trainer.step import _AT_MINIMUM, _update
 from tests.matrix import cases
-from trainer.engine import loss_scale, lower_scale
-from trainer.optim.grad_clip import Watch
-from trainer.optim.step_guard import Fault, FaultKind, Guard
-from trainer.runtime.errors import NumericsError
-from trainer.step import _AT_MINIMUM, _update
 
 POISON = """
-import os, trainer.preload, trainer.step as step
+import os, ciuic.trainer.preload, ciuic.trainer.step as step
 plain = step.summed_loss
 calls = 0
 def poisoned(engine, batch):
@@ -112,7 +112,7 @@ def test_too_many_dropped_steps_in_a_row_end_it(bench):
 
 
 BROKEN_WEIGHTS = """
-import os, trainer.preload, trainer.loop as loop
+import os, ciuic.trainer.preload, ciuic.trainer.loop as loop
 look = loop.weights_are_finite
 steps = 0
 def broken(engine):
@@ -286,7 +286,7 @@ def test_a_fixed_loss_scale_is_halved_and_a_dynamic_one_left_to_deepspeed():
 
 
 def test_lower_scale_without_a_scale_is_a_contradiction(tmp_path):
-    from contract.config import ConfigError, parse
+    from ciuic.config import ConfigError, parse
 
     with pytest.raises(ConfigError, match="bf16 has none; use skip"):
         parse({"run": {"steps": 1}, "numerics": {"on_nan": "lower-scale"}}, source="x", bases=[tmp_path])

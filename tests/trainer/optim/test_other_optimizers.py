@@ -5,12 +5,12 @@ import json
 import pytest
 import torch
 
-from contract.config import read_resolved
+from ciuic.config import read_resolved
+from ciuic.trainer.data.batches import stack
+from ciuic.trainer.data.corpora import open_split, order_of
+from ciuic.trainer.optim.param_groups import decays
 from tests.trainer.modeling.test_published_models import theirs
 from tests.trainer.tiny_published import model_folder
-from trainer.data.batches import stack
-from trainer.data.corpora import open_split, order_of
-from trainer.optim.param_groups import decays
 
 pytestmark = pytest.mark.train
 STEPS = 5

@@ -2,13 +2,13 @@
 
 import pytest
 
-from contract.config import RunConfig
-from trainer.optim.reduction import MAX_BUCKET, safe_overlap
+from ciuic.config import RunConfig
+from ciuic.trainer.optim.reduction import MAX_BUCKET, safe_overlap
 
 ZERO = {"stage": 2, "overlap_comm": True, "contiguous_gradients": True, "reduce_bucket_size": 100}
 NO_OVERLAP = {"overlap_comm": False}
 SHORT = {"run": {"steps": 1}, "data": {"evaluate_interval_steps": 0}}
-UNPROTECTED = "import trainer.engine; trainer.engine.safe_overlap = lambda *_, **__: {}"
+UNPROTECTED = "import ciuic.trainer.engine; ciuic.trainer.engine.safe_overlap = lambda *_, **__: {}"
 # Prints the data type of each sum over ranks that is larger than a few scalars.
 SUMS = """
 from deepspeed.comm.torch import TorchBackend
@@ -61,7 +61,7 @@ def test_only_unsafe_settings_are_changed(zero, sizes, changes):
     ],
 )
 def test_fp32_is_the_default_and_the_users_json_wins(inline, dtype):
-    from trainer.engine import deepspeed_config
+    from ciuic.trainer.engine import deepspeed_config
 
     config = RunConfig.model_validate({"run": {"steps": 1}, "deepspeed": {"inline": inline}})
     assert deepspeed_config(config, ranks=2).get("communication_data_type") == dtype

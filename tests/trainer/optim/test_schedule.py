@@ -6,17 +6,24 @@ import types
 import pytest
 import torch
 
-from contract.config.sections.optimizer import Optimizer
-from contract.config.sections.schedule import Schedule
-from contract.schedule import Course, sampled
-from trainer.optim.lr_schedule import Rates
-from trainer.optim.param_groups import Layout, decays, follow_config, for_optimizer, groups_of, rate_group
+from ciuic.config.schedule import Course, sampled
+from ciuic.config.sections.optimizer import Optimizer
+from ciuic.config.sections.schedule import Schedule
+from ciuic.trainer.optim.lr_schedule import Rates
+from ciuic.trainer.optim.param_groups import (
+    Layout,
+    decays,
+    follow_config,
+    for_optimizer,
+    groups_of,
+    rate_group,
+)
 
 
 @pytest.fixture(scope="module")
 def model():
-    from contract.config.sections.model import Model
-    from trainer.modeling.build import architecture, build_model
+    from ciuic.config.sections.model import Model
+    from ciuic.trainer.modeling.build import architecture, build_model
 
     shape = Model(layers=3, hidden_size=32, intermediate_size=64, moe_intermediate_size=16)
     return build_model(architecture(shape, vocab_size=64, sequence_length=16), seed=1)
@@ -55,7 +62,7 @@ def test_every_parameter_is_in_one_group_and_no_group_is_empty(model):
 
 
 def test_the_trainers_rates_are_those_of_the_plot(model):
-    from contract.config import RunConfig
+    from ciuic.config import RunConfig
 
     config = RunConfig.model_validate({"run": {"steps": 40}, "schedule": {"warmup": 9}})
     course = Course(
@@ -100,7 +107,7 @@ def test_the_pace_of_annealing_survives_a_checkpoint(model):
 
 @pytest.mark.train
 def test_a_resume_follows_the_schedule_of_the_config(bench):
-    from contract import config as configuration
+    from ciuic import config as configuration
 
     run = bench(
         run={"steps": 4}, checkpoint={"interval_steps": 2}, schedule={"kind": "constant", "warmup": 0}
@@ -119,9 +126,9 @@ def test_a_resume_follows_the_schedule_of_the_config(bench):
 
 
 OLDER = """
-import trainer.preload, trainer.assembly as assembly, trainer.engine as engine
-from trainer.checkpointing.manager import Checkpoints
-from trainer.optim.param_groups import Layout, groups_of
+import ciuic.trainer.preload, ciuic.trainer.assembly as assembly, ciuic.trainer.engine as engine
+from ciuic.trainer.checkpointing.manager import Checkpoints
+from ciuic.trainer.optim.param_groups import Layout, groups_of
 own_state = Checkpoints._own_state
 def older(self, engine, progress):
     state = own_state(self, engine, progress)

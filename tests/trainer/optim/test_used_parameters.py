@@ -5,7 +5,7 @@ import torch
 from deepspeed.runtime.utils import count_used_parameters_in_backward
 from torch.utils.checkpoint import checkpoint
 
-from trainer.optim._used_parameters import count_used
+from ciuic.trainer.optim.used_parameters import count_used
 
 
 @pytest.mark.parametrize(("reentrant", "used"), [(False, 2), (True, 1)])

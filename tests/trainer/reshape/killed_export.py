@@ -4,11 +4,11 @@ import sys
 from functools import partial
 from pathlib import Path
 
-import trainer.preload  # noqa: F401 - as the program itself begins
-from contract.layout import RunDir
+import ciuic.trainer.preload  # noqa: F401 - as the program itself begins
+from ciuic.formats.layout import RunDir
+from ciuic.trainer import export
+from ciuic.trainer.reshape.hub import write_weights
 from tests import crash
-from trainer import export
-from trainer.reshape.hub import write_weights
 
 if __name__ == "__main__":
     export.write_weights = partial(write_weights, shard_bytes=25_000)

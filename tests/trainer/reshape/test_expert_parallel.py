@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from trainer.reshape.expert_parallel import is_apart, to_stack, to_whole, whole_name, whole_shape
+from ciuic.trainer.reshape.expert_parallel import is_apart, to_stack, to_whole, whole_name, whole_shape
 
 SHARES, EXPERTS, ROWS, COLUMNS = 3, 2, 4, 5
 

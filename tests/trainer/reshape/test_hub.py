@@ -16,24 +16,24 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-import trainer.export
-from contract import config as configuration
-from contract.checkpoints import manifest
-from contract.config.pretrained import shape_in
-from contract.config.sections.model import Model
-from contract.messages import code_of
+import ciuic.trainer.export
+from ciuic import config as configuration
+from ciuic.config.pretrained import shape_in
+from ciuic.config.sections.model import Model
+from ciuic.formats.checkpoints import manifest
+from ciuic.messages import code_of
+from ciuic.trainer.data.batches import stack
+from ciuic.trainer.data.preparation.settings import Recipe
+from ciuic.trainer.data.reader import TokenReader
+from ciuic.trainer.export import ExportError, export
+from ciuic.trainer.modeling.build import build_model, started_architecture
+from ciuic.trainer.modeling.hf_weights import Published
+from ciuic.trainer.reshape.hub import INDEX, hub_tensors, write_weights
 from tests import crash
 from tests.corpus import prepare
 from tests.matrix import cases
 from tests.supervisor.schemas import check
 from tests.trainer.conftest import ENVIRONMENT
-from trainer.data.batches import stack
-from trainer.data.preparation.settings import Recipe
-from trainer.data.reader import TokenReader
-from trainer.export import ExportError, export
-from trainer.modeling.build import build_model, started_architecture
-from trainer.modeling.hf_weights import Published
-from trainer.reshape.hub import INDEX, hub_tensors, write_weights
 
 pytestmark = pytest.mark.train
 
@@ -100,8 +100,8 @@ def test_what_is_exported_computes_the_same(bench, tmp_path, corpus, dtype, stag
 
 def test_logits_are_equal_and_files_are_cut(bench, tmp_path):
     """The model that computed, taken from the engine's own weights, and the exported one in several files."""
+    from ciuic.trainer.modeling.build import model_class
     from tests.trainer.reshape.test_reshape import newest, stored
-    from trainer.modeling.build import model_class
 
     run = bench(deepspeed={"zero_stage": 2}, run={"steps": 1})
     run.train()
@@ -169,7 +169,7 @@ def test_an_export_that_is_killed_at_any_call_is_whole_or_does_not_exist(bench, 
         threads=False,
         kinds=kinds,
     )
-    monkeypatch.setattr(trainer.export, "write_weights", partial(write_weights, shard_bytes=25_000))
+    monkeypatch.setattr(ciuic.trainer.export, "write_weights", partial(write_weights, shard_bytes=25_000))
     kills = tmp_path / "kills"
     kills.mkdir()
     whole = []

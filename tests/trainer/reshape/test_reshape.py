@@ -9,14 +9,14 @@ import pytest
 import torch
 from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 
-from contract import config as configuration
-from contract.checkpoints import manifest
+from ciuic import config as configuration
+from ciuic.formats.checkpoints import manifest
+from ciuic.trainer.export import export
+from ciuic.trainer.optim.param_groups import Layout, counted_by
+from ciuic.trainer.reshape.stored import Kind, open_stored
+from ciuic.trainer.runtime.errors import ReadError
 from tests.matrix import cases
 from tests.trainer.conftest import checks
-from trainer.export import export
-from trainer.optim.param_groups import Layout, counted_by
-from trainer.reshape.stored import Kind, open_stored
-from trainer.runtime.errors import ReadError
 
 pytestmark = pytest.mark.train
 
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.train
 TOLERANCE = {"fp32": 1e-6, "bf16": 5e-4}
 ADAMW = (Kind.WEIGHT, Kind.MEAN, Kind.SQUARE)
 LEAVE_AFTER = """
-import trainer.preload
-from trainer.loop import Training
+import ciuic.trainer.preload
+from ciuic.trainer.loop import Training
 Training.finished = lambda self, progress: progress.step >= {step}
 """
 
@@ -182,10 +182,10 @@ def test_weights_are_those_that_deepspeed_reads(bench, dtype, stage):
 
 
 DUMP = """
-import os, torch, trainer.preload
-import trainer.checkpointing.manager as checkpoint
-from trainer.reshape.partitions import inner_optimizer, places, put_state
-from trainer.reshape.stored import Kind
+import os, torch, ciuic.trainer.preload
+import ciuic.trainer.checkpointing.manager as checkpoint
+from ciuic.trainer.reshape.partitions import inner_optimizer, places, put_state
+from ciuic.trainer.reshape.stored import Kind
 carry = checkpoint.carry_into
 def carry_and_dump(engine, *arguments, **named):
     change = carry(engine, *arguments, **named)

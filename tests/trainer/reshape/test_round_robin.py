@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.config import dump, read_resolved
-from contract.config.amend import amended
+from ciuic.config import dump, read_resolved
+from ciuic.config.amend import amended
 
 pytestmark = pytest.mark.train
 SWITCH = "deepspeed.inline.zero_optimization.round_robin_gradients"

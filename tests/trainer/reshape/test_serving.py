@@ -8,13 +8,13 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, DeepseekV3Config
 
-import trainer.export
-from contract.config.sections.model import Model
-from contract.layout import RunDir
+import ciuic.trainer.export
+from ciuic.config.sections.model import Model
+from ciuic.formats.layout import RunDir
+from ciuic.trainer.modeling.build import architecture, build_model, started_architecture
+from ciuic.trainer.reshape.hub import INDEX
 from tests.trainer.modeling.test_later_families import V4
 from tests.trainer.tiny_published import model_settings
-from trainer.modeling.build import architecture, build_model, started_architecture
-from trainer.reshape.hub import INDEX
 
 # Keys that one of the engines reads without a usable default.
 KEYS = "architectures hidden_act hidden_size max_position_embeddings num_attention_heads num_hidden_layers num_key_value_heads rms_norm_eps tie_word_embeddings vocab_size"
@@ -65,10 +65,10 @@ def exported(tmp_path, monkeypatch):
         )
         torch.save({"architecture": config.to_dict()}, tmp_path / "rank-00000.pt")
         checkpoint = SimpleNamespace(path=tmp_path, step=1, manifest=SimpleNamespace(world_size=1))
-        monkeypatch.setattr(trainer.export, "_checkpoint", lambda *_: checkpoint)
-        monkeypatch.setattr(trainer.export, "open_stored", lambda *_, **__: stored)
-        monkeypatch.setattr(trainer.export, "_write_inference_files", lambda *_: ((), {}))
-        folder = trainer.export.export(RunDir(path=tmp_path), step=1, target=None, dtype="fp32").path
+        monkeypatch.setattr(ciuic.trainer.export, "_checkpoint", lambda *_: checkpoint)
+        monkeypatch.setattr(ciuic.trainer.export, "open_stored", lambda *_, **__: stored)
+        monkeypatch.setattr(ciuic.trainer.export, "_write_inference_files", lambda *_: ((), {}))
+        folder = ciuic.trainer.export.export(RunDir(path=tmp_path), step=1, target=None, dtype="fp32").path
 
         settings = json.loads((folder / "config.json").read_text())
         assert [key for key in f"{KEYS} {keys}".split() if settings.get(key) is None] == []

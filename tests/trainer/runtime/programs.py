@@ -35,9 +35,9 @@ def _result(directory: Path, rank: int) -> Path:
 def main(program: str, arguments: dict) -> None:
     from pkgutil import resolve_name
 
-    from trainer.runtime.distributed import Ranks
-    from trainer.runtime.log import configure
-    from trainer.runtime.worker import worker_from_environment
+    from ciuic.trainer.runtime.distributed import Ranks
+    from ciuic.trainer.runtime.log import configure
+    from ciuic.trainer.runtime.worker import worker_from_environment
 
     code = 1
     try:
@@ -76,8 +76,8 @@ def die(worker, ranks, *, victim: int) -> None:
 
 def come_late(worker, ranks, *, late: int) -> None:
     """One rank stays away from an agreement until the file `go` exists. All keep their flight recorders on disk."""
-    from ciuic_hook._runtime.background import Background
-    from ciuic_hook.flight_recorder import recorded
+    from ciuic_hook.shared.background import Background
+    from ciuic_hook.shared.measuring.flight_recorder import recorded
     from tests.waiting import wait_for
 
     go = worker.run.path / "go"
@@ -100,9 +100,9 @@ def control_batches(worker, ranks, *, batch: dict, steps: list) -> list:
     """The plan, the reason for a change and the number of gathers after each step with these figures."""
     from types import SimpleNamespace
 
-    from contract.config.sections.batch import Batch
-    from trainer.batch.control import BatchControl
-    from trainer.batch.controller import Figures
+    from ciuic.config.sections.batch import Batch
+    from ciuic.trainer.batch.control import BatchControl
+    from ciuic.trainer.batch.controller import Figures
 
     gathers, gather = [], ranks.gather
     ranks.gather = lambda value: gathers.append(value) or gather(value)

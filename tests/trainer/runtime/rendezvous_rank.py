@@ -7,8 +7,8 @@ import time
 from datetime import timedelta
 from pathlib import Path
 
-from trainer.runtime.rendezvous import meet
-from trainer.runtime.worker import worker_from_environment
+from ciuic.trainer.runtime.rendezvous import meet
+from ciuic.trainer.runtime.worker import worker_from_environment
 
 if __name__ == "__main__":
     worker = worker_from_environment(os.environ)

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from contract.protocol.evidence import WorkerEvidence
-from slurm.agent.diagnostics.flight_recorder import last_collectives
-from supervisor.core.detect.flight_recorder import Fault, findings
+from ciuic.agent.diagnostics.flight_recorder import last_collectives
+from ciuic.formats.protocol.evidence import WorkerEvidence
+from ciuic.supervisor.core.detect.flight_recorder import Fault, findings
+from ciuic.trainer.runtime import channel
 from tests.trainer.runtime import programs
 from tests.waiting import wait_for
-from trainer.runtime import channel
 
 pytestmark = pytest.mark.train
 

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from trainer.runtime.log import MOST, PER_S, Sparing, set_level
+from ciuic.trainer.runtime.log import MOST, PER_S, Sparing, set_level
 
 
 def record(words, *figures):

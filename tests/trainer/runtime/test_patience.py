@@ -1,8 +1,8 @@
 """The trainer's own timeouts do not end a stall that the supervisor waits for."""
 
-from contract.config import RunConfig
-from contract.config.sections.monitor import Monitor
-from trainer.runtime.patience import collective_timeout_s, write_timeout_s
+from ciuic.config import RunConfig
+from ciuic.config.sections.monitor import Monitor
+from ciuic.trainer.runtime.timeouts import collective_timeout_s, write_timeout_s
 
 
 def test_collectives_outlast_every_ceiling_unless_their_timeout_was_set() -> None:

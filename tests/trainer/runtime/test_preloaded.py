@@ -2,7 +2,7 @@
 
 ALREADY_KNOWN = """
 import os
-from trainer.checkpointing.provenance import code_version
+from ciuic.trainer.checkpointing.provenance import code_version
 assert code_version.cache_info().currsize == 1
 os._exit(0)
 """

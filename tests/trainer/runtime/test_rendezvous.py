@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from contract.states import Cause
-from supervisor.core.detect.causes import End, explain
+from ciuic.states import Cause
+from ciuic.supervisor.core.detect.causes import End, explain
+from ciuic.trainer.runtime import rendezvous
+from ciuic.trainer.runtime.worker import worker_from_environment
 from tests.forks import Forks, Run
 from tests.ports import free_port
-from trainer.runtime import rendezvous
-from trainer.runtime.worker import worker_from_environment
 
 PATIENCE_S = 3.0
 

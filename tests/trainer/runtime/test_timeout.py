@@ -8,9 +8,9 @@ pytestmark = pytest.mark.train
 
 # Writes the timeouts of all groups but those of the agreements, and of an NCCL group yet to be created.
 REPORT = """
-import json, os, pathlib, torch, trainer.preload
+import json, os, pathlib, torch, ciuic.trainer.preload
 from torch.distributed import distributed_c10d as c10d
-from trainer.runtime.distributed import Ranks
+from ciuic.trainer.runtime.distributed import Ranks
 leave = Ranks.leave
 def report(self):
     ours = [group for channel in (self, self.beside) for _, group in channel._groups]

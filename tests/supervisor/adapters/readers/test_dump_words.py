@@ -2,17 +2,17 @@
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol._training import Training
-from contract.protocol.control import Order
-from contract.protocol.evidence import write_evidence
-from contract.states import Phase, Source
-from supervisor.adapters.readers.evidence import evidence_news
-from supervisor.view.timeline import story
-from tests.supervisor.conftest import config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import Order
+from ciuic.formats.protocol.evidence import write_evidence
+from ciuic.formats.protocol.training import Training
+from ciuic.states import Phase, Source
+from ciuic.supervisor.adapters.readers.evidence import evidence_news
+from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.detect.test_evidence import BEFORE, READ, WAITS, calls, kept, worker
 from tests.supervisor.core.make import NOW, control, events, failure, history, node, seen
 from tests.supervisor.core.make import worker as beat
+from tests.supervisor.runs import config_of
 
 PLAIN_LOOP = {"source": Source.ACTIVITY, "phase": Phase.UNKNOWN, "step": 0}
 STALL = ev.Noticed(

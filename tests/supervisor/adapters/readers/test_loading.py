@@ -1,9 +1,9 @@
 """The supervisor knows when a script has failed within the load of a snapshot."""
 
-from ciuic_hook.resume._entries import Entry, Kind
-from contract.layout import RunDir
-from slurm.agent._custom.checkpoints.ledger import Ledger
-from supervisor.adapters.readers.saves import SavesReader
+from ciuic.agent.command.checkpoints.ledger import Ledger
+from ciuic.formats.layout import RunDir
+from ciuic.supervisor.adapters.readers.saves import SavesReader
+from ciuic_hook.shared.saves.ledger import Entry, Kind
 
 
 def test_a_load_ends_with_the_start_of_its_own_training(tmp_path):

@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from contract.protocol.control import Control, write_control
-from contract.protocol.heartbeat import Beat, WorkerBeat
-from contract.protocol.speed import Details
-from contract.states import AgentPhase, ControlPhase, JobState, Source, VerdictKind
-from supervisor.adapters.lag import BeatLag, is_network
-from supervisor.adapters.readers.metrics_reader import CurveReader
-from supervisor.adapters.readers.rundir import Observer
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.observation import JobLook
+from ciuic.formats.protocol.control import Control, write_control
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.speed import Details
+from ciuic.states import AgentPhase, ControlPhase, JobState, Source, VerdictKind
+from ciuic.supervisor.adapters.lag import BeatLag, is_network
+from ciuic.supervisor.adapters.readers.metrics_reader import CurveReader
+from ciuic.supervisor.adapters.readers.rundir import Observer
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.observation import JobLook
 from tests.matrix import cases
-from tests.supervisor.conftest import bare_run, config_of
 from tests.supervisor.core.make import history
+from tests.supervisor.runs import bare_run, config_of
 
 CONFIG = config_of()
 
@@ -112,7 +112,7 @@ class LaggingDisk:
 @pytest.fixture
 def shared(run, monkeypatch):
     """A run on a network file system with two nodes."""
-    monkeypatch.setattr("supervisor.adapters.lag.is_network", lambda _place: True)
+    monkeypatch.setattr("ciuic.supervisor.adapters.lag.is_network", lambda _place: True)
     write_control(run, Control(attempt=1, generation=1, phase=ControlPhase.GO, members=("n0", "n1"), port=1))
     run.attempt(1).beats.mkdir(parents=True)
     for name in ("n0", "n1"):
@@ -198,7 +198,7 @@ def test_a_local_file_system_is_told_from_a_network_one() -> None:
 def test_a_network_file_system_is_granted_a_minute_only_until_it_shows_beats_promptly(
     tmp_path, monkeypatch, period_s, lag_s
 ) -> None:
-    monkeypatch.setattr("supervisor.adapters.lag.is_network", lambda _: True)
+    monkeypatch.setattr("ciuic.supervisor.adapters.lag.is_network", lambda _: True)
     lag = BeatLag(tmp_path)
     assert lag.seconds(1.0, 0.0) == 60.0
     for second in range(0, 40, period_s):

@@ -5,30 +5,30 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic_hook._runtime.verification.result import Check
-from ciuic_hook.resume._entries import Entry, Kind
-from contract.checkpoints._resume import record_check, record_resume
-from contract.checkpoints.manifest import Manifest, Shard, publish, retire
-from contract.config.sections.checkpoint import Checkpoint
-from contract.files import FileLock, create_json
-from contract.journaling.replay import fold
-from contract.messages import Message
-from contract.protocol.control import Claim, Control, Go, claim_attempt, create_go, write_control
-from contract.protocol.exits import WorkerExit, write_exits
-from contract.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode
-from contract.protocol.requests import Request, RequestKind, write_request
-from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase
-from slurm.agent._custom.checkpoints.ledger import Ledger
-from supervisor.adapters.readers.custom_script import ForeignProgram
-from supervisor.adapters.readers.rundir import Observer
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages.events import DESCRIPTIONS
-from supervisor.core.model.observation import JobLook
-from supervisor.core.policy.nodes.node_exclusion import suspects
-from supervisor.core.policy.observed_events import news
-from tests.supervisor.conftest import bare_run, config_of
+from ciuic.agent.command.checkpoints.ledger import Ledger
+from ciuic.config.sections.checkpoint import Checkpoint
+from ciuic.formats.checkpoints.manifest import Manifest, Shard, publish, retire
+from ciuic.formats.checkpoints.resume import record_check, record_resume
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.control import Claim, Control, Go, claim_attempt, create_go, write_control
+from ciuic.formats.protocol.exits import WorkerExit, write_exits
+from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode
+from ciuic.formats.protocol.requests import Request, RequestKind, write_request
+from ciuic.messages import Message
+from ciuic.states import AgentPhase, Cause, ControlPhase, JobState, Phase
+from ciuic.supervisor.adapters.readers.custom_script import ForeignProgram
+from ciuic.supervisor.adapters.readers.rundir import Observer
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.events import DESCRIPTIONS
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
+from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.system.files import FileLock, create_json
+from ciuic_hook.shared.saves.ledger import Entry, Kind
+from ciuic_hook.shared.verification.result import Check
 from tests.supervisor.core import make
 from tests.supervisor.core.world import small_config
+from tests.supervisor.runs import bare_run, config_of
 
 CONFIG = config_of(supervisor={"tick_s": 1.0})
 

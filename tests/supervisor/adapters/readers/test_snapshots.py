@@ -3,21 +3,21 @@
 import time
 from contextlib import closing, contextmanager
 
-from contract.files import create_json
-from contract.journaling import _events as ev
-from contract.messages import Message, code_of, with_codes
-from contract.protocol.control import OrderKind, read_control
-from contract.protocol.heartbeat import BeatFile
-from contract.snapshots.report import SNAPSHOTS, SnapshotReport
-from slurm.scheduler.queue import LocalQueue
-from supervisor.adapters._executor import ActionExecutor
-from supervisor.adapters.journal import JournalWriter
-from supervisor.adapters.readers.flush import read_flush_results
-from supervisor.adapters.readers.rundir import Observer
-from supervisor.core.model import actions as do
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import OrderKind, read_control
+from ciuic.formats.protocol.heartbeat import BeatFile
+from ciuic.formats.snapshots.report import SNAPSHOTS, SnapshotReport
+from ciuic.messages import Message, code_of, with_codes
+from ciuic.slurm.scheduler.queue import LocalQueue
+from ciuic.supervisor.adapters.executor import ActionExecutor
+from ciuic.supervisor.adapters.journal import JournalWriter
+from ciuic.supervisor.adapters.readers.flush import read_flush_results
+from ciuic.supervisor.adapters.readers.rundir import Observer
+from ciuic.supervisor.core.model import actions as do
+from ciuic.system.files import create_json
 from tests.supervisor.adapters.readers.test_observer import CONFIG, _beat, _job
-from tests.supervisor.conftest import bare_run
 from tests.supervisor.core.make import BEGUN, failure
+from tests.supervisor.runs import bare_run
 
 PREPARE = do.Prepare(attempt=1, generation=2, members=("n0",), reason="")
 GO = do.Go(attempt=1, generation=2, members=("n0",), master="n0", port=4000)

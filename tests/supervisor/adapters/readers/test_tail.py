@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 
-from contract import _mounts
-from contract.layout import AttemptDir
-from contract.protocol.heartbeat import encode, read_beat
-from contract.states import JobState
-from supervisor.adapters.readers.log_reader import BYTES_AT_ONCE, LINES_AT_ONCE, LogReader
-from supervisor.adapters.readers.rundir import Observer
-from supervisor.adapters.readers.tail import LONGEST_LINE, Tail
-from supervisor.adapters.watcher import Watcher
-from supervisor.core.model.observation import JobLook
-from tests.supervisor.conftest import config_of
+from ciuic.formats.layout import AttemptDir
+from ciuic.formats.protocol.heartbeat import encode, read_beat
+from ciuic.states import JobState
+from ciuic.supervisor.adapters.readers.log_reader import BYTES_AT_ONCE, LINES_AT_ONCE, LogReader
+from ciuic.supervisor.adapters.readers.rundir import Observer
+from ciuic.supervisor.adapters.readers.tail import LONGEST_LINE, Tail
+from ciuic.supervisor.adapters.watcher import Watcher
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.system import mounts
+from tests.supervisor.runs import config_of
 from tests.supervisor.view.stored import stored_run
 from tests.waiting import wait_for
 
@@ -131,16 +131,16 @@ MOUNTS = """\
     ],
 )
 def test_the_file_system_says_whether_events_are_enough(monkeypatch, path, kind, shared) -> None:
-    monkeypatch.setattr(_mounts, "read_mountinfo", lambda: MOUNTS)
-    assert _mounts.mount_of(path).kind == kind
-    assert _mounts.on_local_disk(path) is not shared
+    monkeypatch.setattr(mounts, "read_mountinfo", lambda: MOUNTS)
+    assert mounts.mount_of(path).kind == kind
+    assert mounts.on_local_disk(path) is not shared
 
 
 @pytest.mark.parametrize(
     "kind", ["nfs", "gpfs", "beegfs", "ceph", "fuse", "fuse.juicefs", "wekafs", "9p", ""]
 )
 def test_shared_kinds(monkeypatch, watcher, tmp_path, kind) -> None:
-    monkeypatch.setattr(_mounts, "read_mountinfo", lambda: f"22 1 8:1 / / rw - {kind} x rw" * bool(kind))
+    monkeypatch.setattr(mounts, "read_mountinfo", lambda: f"22 1 8:1 / / rw - {kind} x rw" * bool(kind))
     assert watcher.watch(tmp_path) is None
 
 

@@ -6,16 +6,16 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from contract.config.sections.alerts import DingTalk, Feishu, Receiver, Webhook, WeCom
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode, encode
-from contract.journaling.history import AttemptHistory, History
-from contract.journaling.replay import apply
-from contract.messages import localize
-from contract.states import RunState
-from supervisor.core.alerting import failures
-from supervisor.core.alerting.outbox import Deliver, addressed, next_delivery, waiting
-from supervisor.core.messages._labels import label
+from ciuic.config.sections.alerts import DingTalk, Feishu, Receiver, Webhook, WeCom
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.history import AttemptHistory, History
+from ciuic.formats.journal.replay import apply
+from ciuic.messages import localize
+from ciuic.states import RunState
+from ciuic.supervisor.core.alerting import failures
+from ciuic.supervisor.core.alerting.outbox import Deliver, addressed, next_delivery, waiting
+from ciuic.supervisor.core.messages.labels import label
 
 RECEIVERS = (
     WeCom(language="en", mention=["li"]),

@@ -6,16 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from contract.config.sections.alerts import DingTalk, Feishu, WeCom
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.replay import fold
-from contract.messages import Message
-from contract.states import RunState
-from supervisor.core.alerting.outbox import Deliver, Waiting, addressed, next_delivery, waiting
-from supervisor.core.alerting.providers import Fate, classify
-from supervisor.core.messages.truncate import cut, size
-from supervisor.core.model.actions import Wait
+from ciuic.config.sections.alerts import DingTalk, Feishu, WeCom
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import fold
+from ciuic.messages import Message
+from ciuic.states import RunState
+from ciuic.supervisor.core.alerting.outbox import Deliver, Waiting, addressed, next_delivery, waiting
+from ciuic.supervisor.core.alerting.providers import Fate, classify
+from ciuic.supervisor.core.messages.truncate import cut, size
+from ciuic.supervisor.core.model.actions import Wait
 
 NOW = 5_000.0
 WECOM = WeCom(mention=["li"])

@@ -2,19 +2,19 @@
 
 import pytest
 
-from contract.config.sections.alerts import Alerts
-from contract.journaling import _events as ev
-from contract.messages import Message, join, restore_codes, with_codes
-from contract.messages.compose import aside, because
-from contract.states import Cause, JobState, RunState
-from supervisor.core.alerting import failures, resuming, warnings
-from supervisor.core.alerting.alert import build_alert
-from supervisor.core.alerting.outbox import to_queue
-from supervisor.core.alerting.quoting import discreet
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.observation import JobLook, LogLine
-from supervisor.core.model.serialization import judgement
-from supervisor.core.model.verdict import Stop
+from ciuic.config.sections.alerts import Alerts
+from ciuic.formats.journal import events as ev
+from ciuic.messages import Message, join, restore_codes, with_codes
+from ciuic.messages.compose import aside, because
+from ciuic.states import Cause, JobState, RunState
+from ciuic.supervisor.core.alerting import failures, resuming, warnings
+from ciuic.supervisor.core.alerting.alert import build_alert
+from ciuic.supervisor.core.alerting.outbox import to_queue
+from ciuic.supervisor.core.alerting.quoting import discreet
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.observation import JobLook, LogLine
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.model.verdict import Stop
 from tests.supervisor.core.make import NOW, exit_of, history, seen
 from tests.supervisor.core.world import alerts_for, small_config, submission_alert
 

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from contract.protocol._training import Training
-from contract.protocol.heartbeat import decode, encode
-from contract.states import Cause, ControlPhase, JobState, Phase, Source, VerdictKind
-from slurm.agent._custom.progress.log_lines import LogProgress
-from slurm.agent._custom.ranks._training import LoggedTraining
-from supervisor.core.detect._completion import CAVEAT
-from supervisor.core.model.observation import CheckpointLook
+from ciuic.agent.command.progress.log_lines import LogProgress
+from ciuic.agent.command.ranks.training import LoggedTraining
+from ciuic.formats.protocol.heartbeat import decode, encode
+from ciuic.formats.protocol.training import Training
+from ciuic.states import Cause, ControlPhase, JobState, Phase, Source, VerdictKind
+from ciuic.supervisor.core.detect.completion import CAVEAT
+from ciuic.supervisor.core.model.observation import CheckpointLook
 from tests.supervisor.core.detect.test_custom_scripts import UNCOUNTED, config, launcher, rank, verdict
 from tests.supervisor.core.make import control, exit_of, seen
 

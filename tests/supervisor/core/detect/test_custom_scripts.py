@@ -5,19 +5,19 @@ from dataclasses import replace
 
 import pytest
 
-from contract.config import RunConfig
-from contract.decoding import from_json
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.states import AgentPhase, Cause, ControlPhase, Phase, RunState, Source, VerdictKind
-from supervisor.core.detect.exits import DEAF
-from supervisor.core.detect.judge import judge
-from supervisor.core.model._context import is_training
-from supervisor.core.model.metrics_window import Curve, row_from
-from supervisor.core.model.observation import CheckpointLook, Observation, ResumeFacts
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy import notices
-from supervisor.core.policy.observed_events import recovered
+from ciuic.config import RunConfig
+from ciuic.formats.decoding import from_json
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.states import AgentPhase, Cause, ControlPhase, Phase, RunState, Source, VerdictKind
+from ciuic.supervisor.core.detect.exits import DEAF
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.context import is_training
+from ciuic.supervisor.core.model.metrics_window import Curve, row_from
+from ciuic.supervisor.core.model.observation import CheckpointLook, Observation, ResumeFacts
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy import notices
+from ciuic.supervisor.core.policy.observed_events import recovered
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, exit_of, history, node, seen, worker
 
 UNCOUNTED = fold(events(*(body for body in BEGUN if not isinstance(body, ev.GenerationResumed))))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.protocol.evidence import Collective, Frame, NodeEvidence, Thread, WorkerEvidence
-from supervisor.core.detect.deadlock import mismatch, waiting_ranks
+from ciuic.formats.protocol.evidence import Collective, Frame, NodeEvidence, Thread, WorkerEvidence
+from ciuic.supervisor.core.detect.deadlock import mismatch, waiting_ranks
 
 
 def call(seq: int, name: str = "all_reduce", group: str = "0:a", **changes) -> Collective:

@@ -2,13 +2,13 @@
 
 import pytest
 
-from contract.journaling._warnings import Warned
-from contract.messages import localize
-from contract.states import Cause
-from supervisor.core.detect._disk import disk_warnings
-from supervisor.core.detect.judge import judge
-from supervisor.core.model._context import Look
-from supervisor.core.model.observation import LogLine, ResumeFacts
+from ciuic.formats.journal.warnings import Warned
+from ciuic.messages import localize
+from ciuic.states import Cause
+from ciuic.supervisor.core.detect.disk import disk_warnings
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.observation import LogLine, ResumeFacts
 from tests.supervisor.core.make import NOW, exit_of, history, node, seen, worker
 from tests.supervisor.core.world import small_config
 

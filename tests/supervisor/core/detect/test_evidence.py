@@ -4,23 +4,23 @@ from dataclasses import replace
 
 import pytest
 
-from contract.config import RunConfig
-from contract.journaling import _events as ev
-from contract.messages import Message, localize
-from contract.protocol.control import Order, OrderKind
-from contract.protocol.evidence import Collective, Frame, NodeEvidence, Thread, WorkerEvidence
-from contract.protocol.requests import Request, RequestKind
-from contract.states import Cause, JobState, VerdictKind
-from supervisor.core.alerting import failures
-from supervisor.core.detect.evidence import Accused, accused, device_troubles, digest
-from supervisor.core.detect.flight_recorder import Fault, findings
-from supervisor.core.detect.stacks import groups, place
-from supervisor.core.messages.ranks import some_ranks, suspicion
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook
-from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy.decide import decide
-from supervisor.view.timeline import story
+from ciuic.config import RunConfig
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.control import Order, OrderKind
+from ciuic.formats.protocol.evidence import Collective, Frame, NodeEvidence, Thread, WorkerEvidence
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.messages import Message, localize
+from ciuic.states import Cause, JobState, VerdictKind
+from ciuic.supervisor.core.alerting import failures
+from ciuic.supervisor.core.detect.evidence import Accused, accused, device_troubles, digest
+from ciuic.supervisor.core.detect.flight_recorder import Fault, findings
+from ciuic.supervisor.core.detect.stacks import groups, place
+from ciuic.supervisor.core.messages.ranks import some_ranks, suspicion
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.verdict import Verdict
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.view.timeline import story
 from tests.codes import has
 from tests.supervisor.core.make import NOW, control, events, failure, history, node, seen
 

@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic_hook.resume._entries import Entry, Kind
-from contract.journaling import _events as ev
-from contract.layout import RunDir
-from contract.messages import localize
-from contract.snapshots.records import FLUSHED
-from contract.states import RunState
-from slurm.agent._custom.checkpoints.ledger import Ledger
-from supervisor.adapters.readers.saves import SavesReader
-from supervisor.core.model._context import Look
-from supervisor.core.policy._warnings import news
-from tests.resume.test_policy import config, running
+from ciuic.agent.command.checkpoints.ledger import Ledger
+from ciuic.formats.journal import events as ev
+from ciuic.formats.layout import RunDir
+from ciuic.formats.snapshots.records import FLUSHED
+from ciuic.messages import localize
+from ciuic.states import RunState
+from ciuic.supervisor.adapters.readers.saves import SavesReader
+from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.policy.warnings import news
+from ciuic_hook.shared.saves.ledger import Entry, Kind
+from tests.ciuic_hook.resume.test_policy import config, running
 from tests.supervisor.core.make import NOW, history
 
 

@@ -11,21 +11,21 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from contract.config import RunConfig
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.replay import apply
-from contract.protocol.control import Control
-from contract.protocol.heartbeat import Beat, WorkerBeat
-from contract.states import AgentPhase, ControlPhase, JobState, Phase, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.metrics_window import Curve, Row
-from supervisor.core.model.observation import JobLook, NodeSeen, Observation
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy import notices
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.observed_events import news, recovered
+from ciuic.config import RunConfig
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import apply
+from ciuic.formats.protocol.control import Control
+from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.metrics_window import Curve, Row
+from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy import notices
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.observed_events import news, recovered
 from tests.matrix import cases
 
 NODES, RANKS = 4, 2

@@ -5,21 +5,21 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling._events import CancelIntended
-from contract.messages import with_codes
-from contract.states import AgentPhase, Cause, JobState, VerdictKind
-from slurm.scheduler.queue import JobSeen
-from slurm.scheduler.squeue import parse_scontrol, parse_squeue
-from supervisor.adapters.queues import look_of
-from supervisor.core.detect.judge import judge
-from supervisor.core.detect.slurm_output import explain_job, last_output, slurms_own
-from supervisor.core.messages.failures import title
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.case import Case
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.slurm_polling import waits_for_queue
+from ciuic.formats.journal.events import CancelIntended
+from ciuic.messages import with_codes
+from ciuic.slurm.scheduler.queue import JobSeen
+from ciuic.slurm.scheduler.squeue import parse_scontrol, parse_squeue
+from ciuic.states import AgentPhase, Cause, JobState, VerdictKind
+from ciuic.supervisor.adapters.queues import look_of
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.detect.slurm_output import explain_job, last_output, slurms_own
+from ciuic.supervisor.core.messages.failures import title
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.slurm_polling import waits_for_queue
 from tests.supervisor.core.make import NOW, exit_of, history, node, seen, worker
 from tests.supervisor.core.world import small_config
 

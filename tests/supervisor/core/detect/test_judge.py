@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import Message, localize
-from contract.states import AgentPhase, Cause, ControlPhase, JobState, Phase, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages.failures import sentence, title
-from supervisor.core.messages.translation import chinese
-from supervisor.core.model.observation import JobLook, LogLine, NodeSeen, Observation
-from supervisor.core.model.verdict import Verdict
+from ciuic.formats.journal import events as ev
+from ciuic.messages import Message, localize
+from ciuic.states import AgentPhase, Cause, ControlPhase, JobState, Phase, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.failures import sentence, title
+from ciuic.supervisor.core.messages.translation import chinese
+from ciuic.supervisor.core.model.observation import JobLook, LogLine, NodeSeen, Observation
+from ciuic.supervisor.core.model.verdict import Verdict
 from tests.codes import has
 from tests.supervisor.core.make import (
     BEGUN,

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from contract.states import Phase, Source
-from supervisor.core.detect import hang
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import observation
+from ciuic.states import Phase, Source
+from ciuic.supervisor.core.detect import hang
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import observation
 from tests.supervisor.core.make import NOW, history, node, seen, worker
 from tests.supervisor.core.world import small_config
 

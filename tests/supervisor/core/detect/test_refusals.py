@@ -1,5 +1,5 @@
-from contract.states import ExitCode
-from supervisor.core.detect.causes import End, explain
+from ciuic.states import ExitCode
+from ciuic.supervisor.core.detect.causes import End, explain
 
 
 def test_a_stop_is_quoted_although_the_programs_output_arrives_after_it():

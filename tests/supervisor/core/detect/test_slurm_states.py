@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.states import AgentPhase, Cause, JobState, RunState, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.detect.slurm_output import explain_job, slurms_own
-from supervisor.core.messages.failures import sentence
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.nodes.placement import affordable
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.states import AgentPhase, Cause, JobState, RunState, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.detect.slurm_output import explain_job, slurms_own
+from ciuic.supervisor.core.messages.failures import sentence
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.nodes.placement import affordable
 from tests.codes import has
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, failure, history, node, seen
 from tests.supervisor.core.world import small_config

@@ -7,22 +7,22 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from contract.config import ConfigError, RunConfig, dump, load, read_resolved
-from contract.config.amend import amended
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode, encode
-from contract.journaling.replay import fold
-from contract.messages import Message, localize
-from contract.protocol._training import Training
-from contract.protocol.control import Order
-from contract.states import Cause, Phase, Source, VerdictKind
-from supervisor.core.alerting.alert import advice
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy import notices
-from supervisor.core.policy.decide import decide
-from supervisor.view.replay import replay
+from ciuic.config import ConfigError, RunConfig, dump, load, read_resolved
+from ciuic.config.amend import amended
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.control import Order
+from ciuic.formats.protocol.training import Training
+from ciuic.messages import Message, localize
+from ciuic.states import Cause, Phase, Source, VerdictKind
+from ciuic.supervisor.core.alerting.alert import advice
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy import notices
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.view.replay import replay
 from tests.supervisor.core.make import BEGUN, NOW, control, events, failure, node, seen, worker
 
 HEALTHY, STALLED, HUNG = VerdictKind.HEALTHY, VerdictKind.STALLED, VerdictKind.HUNG

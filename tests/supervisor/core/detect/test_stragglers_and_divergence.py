@@ -5,12 +5,12 @@ import random
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.states import RunState, VerdictKind
-from supervisor.core.detect.straggler import slow_limit
-from supervisor.core.model import actions as do
-from supervisor.core.model.metrics_window import Curve, Row, row_from
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.states import RunState, VerdictKind
+from ciuic.supervisor.core.detect.straggler import slow_limit
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.metrics_window import Curve, Row, row_from
 from tests.codes import has
 from tests.supervisor.core.world import World, small_config, training
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from contract.states import AgentPhase, Phase, Source, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.policy.decide import decide
+from ciuic.states import AgentPhase, Phase, Source, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.policy.decide import decide
 from tests.codes import has
 from tests.supervisor.core.make import NOW, bare, history, node, seen, worker
 from tests.supervisor.core.world import small_config

@@ -4,13 +4,13 @@ import re
 
 import pytest
 
-from contract.protocol.requests import RequestKind
-from contract.states import JobState
-from supervisor.core.messages.translation import chinese, failures_of
-from supervisor.core.policy.decide import decide
-from supervisor.service.client import Outcome
-from supervisor.view.timeline import story
-from tests.cli import run_ciuic
+from ciuic.formats.protocol.requests import RequestKind
+from ciuic.states import JobState
+from ciuic.supervisor.core.messages.translation import chinese, failures_of
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.service.client import Outcome
+from ciuic.supervisor.view.timeline import story
+from tests.commands import run_ciuic
 from tests.supervisor.core.world import World, small_config, training
 from tests.supervisor.view.stored import STORED
 

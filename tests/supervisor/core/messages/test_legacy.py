@@ -6,23 +6,23 @@ from pathlib import Path
 
 import pytest
 
-from contract.config import read_resolved
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode, encode
-from contract.journaling.journal import JournalReader
-from contract.journaling.replay import fold
-from contract.messages import Message, code_of
-from supervisor.core.detect.divergence import window_of
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages import legacy
-from supervisor.core.messages.translation import failures_in_chinese, failures_of, translate
-from supervisor.core.model.actions import Tell
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.budget import stop_reason
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.observed_events import recovered
-from supervisor.view.replay import replay
-from supervisor.view.timeline import story
+from ciuic.config import read_resolved
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.file import JournalReader
+from ciuic.formats.journal.replay import fold
+from ciuic.messages import Message, code_of
+from ciuic.supervisor.core.detect.divergence import window_of
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages import legacy
+from ciuic.supervisor.core.messages.translation import failures_in_chinese, failures_of, translate
+from ciuic.supervisor.core.model.actions import Tell
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy.budget import stop_reason
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.observed_events import recovered
+from ciuic.supervisor.view.replay import replay
+from ciuic.supervisor.view.timeline import story
 from tests.codes import has
 from tests.supervisor.core.make import NOW, events, exit_of, failure, history, node, seen, worker
 from tests.supervisor.core.world import small_config

@@ -6,29 +6,29 @@ from pathlib import Path
 
 import pytest
 
-from contract.decoding import from_json
-from contract.journaling import _events as ev
-from contract.journaling.encoding import KINDS
-from contract.journaling.history import History
-from contract.journaling.replay import apply, fold
-from contract.messages import Message, localize, with_codes
-from contract.states import Cause, JobState, Phase, RunState, VerdictKind
-from supervisor.core.alerting import failures, warnings
-from supervisor.core.detect.causes import End, explain, normalised
-from supervisor.core.detect.evidence import COLLECTIVE
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages._labels import label, labels
-from supervisor.core.messages.events import DESCRIPTIONS
-from supervisor.core.messages.failures import sentence
-from supervisor.core.messages.truncate import size
-from supervisor.core.model.metrics_window import Curve, row_from
-from supervisor.core.model.observation import CheckpointLook, JobLook, Observation
-from supervisor.core.model.serialization import plain
-from supervisor.core.policy.budget import Stop
-from supervisor.core.policy.nodes.node_exclusion import suspects
-from supervisor.core.policy.observed_events import news, recovered
-from supervisor.diagnose.run import diagnose
-from supervisor.view.timeline import story
+from ciuic.formats.decoding import from_json
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import KINDS
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import apply, fold
+from ciuic.messages import Message, localize, with_codes
+from ciuic.states import Cause, JobState, Phase, RunState, VerdictKind
+from ciuic.supervisor.core.alerting import failures, warnings
+from ciuic.supervisor.core.detect.causes import End, explain, normalised
+from ciuic.supervisor.core.detect.evidence import COLLECTIVE
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.events import DESCRIPTIONS
+from ciuic.supervisor.core.messages.failures import sentence
+from ciuic.supervisor.core.messages.labels import label, labels
+from ciuic.supervisor.core.messages.truncate import size
+from ciuic.supervisor.core.model.metrics_window import Curve, row_from
+from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, Observation
+from ciuic.supervisor.core.model.serialization import plain
+from ciuic.supervisor.core.policy.budget import Stop
+from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
+from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.diagnose.run import diagnose
+from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.make import (
     BEGUN,
     NOW,

@@ -3,14 +3,14 @@
 import json
 from dataclasses import fields, replace
 
-from contract.messages import Message, code_of, join, localize, with_codes
-from contract.protocol.evidence import NodeEvidence, WorkerEvidence, read_evidence, write_evidence
-from contract.protocol.heartbeat import UNFIT, decode, encode
-from supervisor.core.alerting.failures import failed
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages.truncate import one_line
-from supervisor.core.policy.observed_events import news
-from supervisor.notify.http import scrub
+from ciuic.formats.protocol.evidence import NodeEvidence, WorkerEvidence, read_evidence, write_evidence
+from ciuic.formats.protocol.heartbeat import UNFIT, decode, encode
+from ciuic.messages import Message, code_of, join, localize, with_codes
+from ciuic.supervisor.core.alerting.failures import failed
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.truncate import one_line
+from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.notify.http import scrub
 from tests.codes import has
 from tests.supervisor.core.make import NOW, bare, failure, history, seen
 from tests.supervisor.core.world import small_config, submission_alert

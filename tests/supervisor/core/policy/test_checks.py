@@ -5,21 +5,21 @@ from itertools import permutations
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._checks import ResumeChecked
-from contract.journaling.encoding import decode, encode
-from contract.journaling.replay import fold
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages.failures import title
-from supervisor.core.model import actions as do
-from supervisor.core.model._snapshots import distrust
-from supervisor.core.model.observation import CheckpointNote, ResumeFacts
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.budget import restart_at
-from supervisor.core.policy.observed_events import news, recovered
-from supervisor.core.policy.rollback import stop_or_go
-from supervisor.view.timeline import story
-from tests.resume.test_policy import config, running, went
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.replay import fold
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.failures import title
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import CheckpointNote, ResumeFacts
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.model.snapshots import distrust
+from ciuic.supervisor.core.policy.budget import restart_at
+from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.core.policy.rollback import stop_or_go
+from ciuic.supervisor.view.timeline import story
+from tests.ciuic_hook.resume.test_policy import config, running, went
 from tests.supervisor.core.make import BEGUN, NOW, events, exit_of, failure, history
 from tests.supervisor.core.policy.test_decide import act
 

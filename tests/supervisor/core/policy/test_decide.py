@@ -5,25 +5,25 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.replay import fold
-from contract.messages import Message
-from contract.protocol.control import Order
-from contract.protocol.requests import Request, RequestKind
-from contract.states import ControlPhase, JobState, RunState, VerdictKind
-from supervisor.core.alerting import failures as alerts
-from supervisor.core.detect.causes import End, explain
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages.translation import chinese
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook, Observation
-from supervisor.core.policy.budget import backoff, jittered
-from supervisor.core.policy.case import Case
-from supervisor.core.policy.commands.requests import FOR_VARIABLES
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.nodes.node_exclusion import suspects
-from supervisor.core.policy.slurm_polling import waits_for_queue
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.control import Order
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.messages import Message
+from ciuic.states import ControlPhase, JobState, RunState, VerdictKind
+from ciuic.supervisor.core.alerting import failures as alerts
+from ciuic.supervisor.core.detect.causes import End, explain
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.translation import chinese
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.policy.budget import backoff, jittered
+from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.commands.requests import FOR_VARIABLES
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
+from ciuic.supervisor.core.policy.slurm_polling import waits_for_queue
 from tests.codes import has
 from tests.supervisor.core.make import (
     BEGUN,

@@ -1,7 +1,7 @@
 """The warning that another run saves into the same folder."""
 
-from contract.journaling import _events as ev
-from contract.journaling._warnings import Warned
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.warnings import Warned
 from tests.supervisor.core.make import node, seen
 from tests.supervisor.core.policy.test_host_memory import warnings
 

@@ -4,24 +4,23 @@ from dataclasses import replace
 
 import pytest
 
-from contract.decoding import from_json
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.messages import Message, localize
-from contract.protocol.gpu_health import LOST, FaultKind, GpuFault
-from contract.protocol.heartbeat import decode, encode
-from contract.states import AgentPhase, Cause, ExitCode, JobState, RunState, VerdictKind
-from slurm.node.gpu_health import HARDWARE_XIDS
-from supervisor.core.detect.evidence import device_troubles
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook, Observation
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.commands._sigterm import lost_allocation
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.observed_events import news
-from supervisor.diagnose.live import diagnose_lines, known_entry
-from tests.supervisor.conftest import config_of
+from ciuic.formats.decoding import from_json
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.gpu_health import LOST, FaultKind, GpuFault
+from ciuic.formats.protocol.heartbeat import decode, encode
+from ciuic.messages import Message, localize
+from ciuic.node.gpu_health import HARDWARE_XIDS
+from ciuic.states import AgentPhase, Cause, ExitCode, JobState, RunState, VerdictKind
+from ciuic.supervisor.core.detect.evidence import device_troubles
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy.commands.sigterm import lost_allocation
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.diagnose.live import diagnose_lines, known_entry
 from tests.supervisor.core.make import (
     BEGUN,
     NOW,
@@ -35,6 +34,7 @@ from tests.supervisor.core.make import (
     seen,
     worker,
 )
+from tests.supervisor.runs import config_of
 
 XID = (GpuFault(gpu=3, kind=FaultKind.XID, detail="79", age_s=0.5),)
 SPARE = bare(2, phase=AgentPhase.READY)

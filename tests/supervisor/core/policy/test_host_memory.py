@@ -4,16 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling._warnings import Warned
-from contract.messages import localize
-from contract.protocol._memory import MEMORY, Forecast, MemoryReport
-from contract.protocol.control import Order, OrderKind
-from contract.snapshots.report import Mode
-from contract.states import JobState
-from supervisor.core.model import actions as do
-from supervisor.core.model._context import Look
-from supervisor.core.model.observation import JobLook
-from supervisor.core.policy._warnings import news
+from ciuic.formats.journal.warnings import Warned
+from ciuic.formats.protocol.control import Order, OrderKind
+from ciuic.formats.protocol.memory import MEMORY, Forecast, MemoryReport
+from ciuic.formats.snapshots.report import Mode
+from ciuic.messages import localize
+from ciuic.states import JobState
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.policy.warnings import news
 from tests.supervisor.core.make import NOW, control, history, node, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.policy.test_snapshots import health

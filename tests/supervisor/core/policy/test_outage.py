@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.outage import ENTRIES, OUTAGE_S
-from contract.journaling.replay import fold
-from contract.states import RunState
-from supervisor.core.detect.causes import End, explain
-from supervisor.core.model import actions as do
-from supervisor.core.model._warm import why_cold
-from supervisor.core.policy.nodes.node_exclusion import suspects
-from supervisor.diagnose.catalogue import load
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.outage import ENTRIES, OUTAGE_S
+from ciuic.formats.journal.replay import fold
+from ciuic.states import RunState
+from ciuic.supervisor.core.detect.causes import End, explain
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.warm import why_cold
+from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
+from ciuic.supervisor.diagnose.catalogue import load
 from tests.supervisor.core.make import NOW, events, failure, history
 from tests.supervisor.core.policy.test_decide import act, names, only
 from tests.supervisor.core.policy.test_snapshots import MEMBERS, SAVED, alert_of, holder, look

@@ -5,19 +5,19 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import Message, code_of
-from contract.states import Cause, JobState, Phase, RunState, Source, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model._context import Look
-from supervisor.core.model._warm import why_cold
-from supervisor.core.model.observation import JobLook, ResumeFacts
-from supervisor.core.model.precautions import PARKING, SNAPSHOTS, WITHOUT, goes_without, with_precaution
-from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy.budget import counted
-from supervisor.core.policy.rollback import stop_or_go
-from tests.resume.test_policy import config, running, went
+from ciuic.formats.journal import events as ev
+from ciuic.messages import Message, code_of
+from ciuic.states import Cause, JobState, Phase, RunState, Source, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.observation import JobLook, ResumeFacts
+from ciuic.supervisor.core.model.precautions import PARKING, SNAPSHOTS, WITHOUT, goes_without, with_precaution
+from ciuic.supervisor.core.model.verdict import Verdict
+from ciuic.supervisor.core.model.warm import why_cold
+from ciuic.supervisor.core.policy.budget import counted
+from ciuic.supervisor.core.policy.rollback import stop_or_go
+from tests.ciuic_hook.resume.test_policy import config, running, went
 from tests.supervisor.core.make import NOW, exit_of, failure, history, node, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, only
 from tests.supervisor.core.policy.test_snapshots import KILL, MEMBERS, SAVED, alert_of, health, story

@@ -5,14 +5,14 @@ from itertools import product
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.protocol.requests import RequestKind
-from contract.snapshots._preservation import Ending, Fate, fate
-from contract.states import ControlPhase, JobState, RunState
-from supervisor.core.model import actions as do
-from supervisor.core.model._snapshots import distrust
-from supervisor.core.model.observation import CheckpointNote, JobLook, ResumeFacts
-from supervisor.core.policy.observed_events import news
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.requests import RequestKind
+from ciuic.formats.snapshots.preservation import Ending, Fate, fate
+from ciuic.states import ControlPhase, JobState, RunState
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import CheckpointNote, JobLook, ResumeFacts
+from ciuic.supervisor.core.model.snapshots import distrust
+from ciuic.supervisor.core.policy.observed_events import news
 from tests.supervisor.core.make import control, history, node, worker
 from tests.supervisor.core.policy.test_decide import act, names, only
 from tests.supervisor.core.policy.test_snapshots import (

@@ -4,19 +4,19 @@ from itertools import product
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode, encode
-from contract.protocol._integrity import Kind, Report
-from contract.states import ControlPhase, RunState
-from supervisor.core.alerting.failures import recovered
-from supervisor.core.detect._integrity import findings, next_answer
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.metrics_window import CurveLook
-from supervisor.core.model.observation import CheckpointLook
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy.decide import decide
-from supervisor.core.policy.nodes.node_exclusion import suspects
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.protocol.integrity import Kind, Report
+from ciuic.states import ControlPhase, RunState
+from ciuic.supervisor.core.alerting.failures import recovered
+from ciuic.supervisor.core.detect.integrity import findings, next_answer
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.metrics_window import CurveLook
+from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy.decide import decide
+from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
 from tests.supervisor.core.make import NOW, bare, control, events, exit_of, history, seen
 from tests.supervisor.core.policy.test_decide import CONFIG
 

@@ -4,20 +4,20 @@ from dataclasses import replace
 
 import pytest
 
-from contract.copies.report import Report
-from contract.copies.store import Trouble
-from contract.copies.target import Kind
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.messages import Message, localize
-from contract.states import JobState, RunState, VerdictKind
-from supervisor.core.messages._labels import label
-from supervisor.core.model.actions import Tell
-from supervisor.core.model.observation import CheckpointLook, JobLook, Observation, ResumeFacts
-from supervisor.core.model.verdict import Verdict
-from supervisor.core.policy import replication
-from supervisor.core.policy.case import Case
-from tests.supervisor.conftest import config_of
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.messages import Message, localize
+from ciuic.replicas.report import Report
+from ciuic.replicas.store import Trouble
+from ciuic.replicas.target import Kind
+from ciuic.states import JobState, RunState, VerdictKind
+from ciuic.supervisor.core.messages.labels import label
+from ciuic.supervisor.core.model.actions import Tell
+from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, Observation, ResumeFacts
+from ciuic.supervisor.core.model.verdict import Verdict
+from ciuic.supervisor.core.policy import replication
+from ciuic.supervisor.core.policy.case import Case
+from tests.supervisor.runs import config_of
 
 LABELS = {"labels": {"ciuic.io/checkpoint-path": "s3://bucket/x"}}
 NOW = 10_000.0

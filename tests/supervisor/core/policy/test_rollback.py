@@ -2,12 +2,12 @@
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import Message
-from contract.states import ControlPhase, RunState
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import CheckpointLook
-from supervisor.core.policy.rollback import joined, window_of
+from ciuic.formats.journal import events as ev
+from ciuic.messages import Message
+from ciuic.states import ControlPhase, RunState
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.policy.rollback import joined, window_of
 from tests.supervisor.core.make import control, failure, history, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.world import small_config

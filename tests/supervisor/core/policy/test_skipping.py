@@ -5,27 +5,27 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._own_error import LOADER_HANG
-from contract.journaling._warnings import Warned
-from contract.journaling.replay import fold
-from contract.messages import Message
-from contract.protocol._batch import Batch
-from contract.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence
-from contract.protocol.requests import Request, RequestKind
-from contract.states import JobState, Phase
-from supervisor.core.detect.causes import cause_in
-from supervisor.core.detect.evidence import _loading_ranks, digest
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages._batches import batch_line, way_on
-from supervisor.core.messages._checks import lasting
-from supervisor.core.model import actions as do
-from supervisor.core.model._batches import batch_of
-from supervisor.core.model._context import Look
-from supervisor.core.model.observation import JobLook, ResumeFacts
-from supervisor.core.policy import _warnings
-from supervisor.core.policy.resuming import _advice
-from supervisor.core.policy.rollback import stop_or_go
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.own_error import LOADER_HANG
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.journal.warnings import Warned
+from ciuic.formats.protocol.batch import Batch
+from ciuic.formats.protocol.evidence import Frame, NodeEvidence, Thread, WorkerEvidence
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.messages import Message
+from ciuic.states import JobState, Phase
+from ciuic.supervisor.core.detect.causes import cause_in
+from ciuic.supervisor.core.detect.evidence import _loading_ranks, digest
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.batches import batch_line, way_on
+from ciuic.supervisor.core.messages.checks import lasting
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.batches import batch_of
+from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.observation import JobLook, ResumeFacts
+from ciuic.supervisor.core.policy import warnings
+from ciuic.supervisor.core.policy.resuming import _advice
+from ciuic.supervisor.core.policy.rollback import stop_or_go
 from tests.supervisor.core.detect.test_stalls import HUNG, STALLED, Run
 from tests.supervisor.core.make import BEGUN, NOW, bare, events, exit_of, failure, history, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
@@ -134,8 +134,8 @@ def test_a_requested_skip_is_recorded_before_the_resume_and_stays_in_the_summary
     assert action.skip_windows == ((8, 16),)
     past.append(recorded(action))
     assert names(resume(*past)) == ["SetState", "Answer"]
-    past += _warnings.news(Look(observation=seen(), history=history(*past), config=CONFIG, now=NOW))
-    past.append(only(_warnings.alerts(history(*past)), do.Tell).alert)
+    past += warnings.news(Look(observation=seen(), history=history(*past), config=CONFIG, now=NOW))
+    past.append(only(warnings.alerts(history(*past)), do.Tell).alert)
     past += [Warned(topic="other", reason="it passes"), ev.StateChanged(state="pending", reason="")]
     assert lasting(history(*past)).startswith(
         "the samples of step 58 are skipped on all ranks (requested by li;"
@@ -205,7 +205,7 @@ def test_three_kills_at_one_place_are_a_warning(steps, warns):
     limits = {"exit_code": -9, "phase": "save"}
     kills = [failure(step=step, cause="signal", signature="", limits=limits) for step in steps]
     past = history(*story(kills[0], *(("memory", 57, item) for item in kills[1:])))
-    found = list(_warnings.news(Look(observation=seen(), history=past, config=CONFIG, now=NOW)))
+    found = list(warnings.news(Look(observation=seen(), history=past, config=CONFIG, now=NOW)))
     assert ["3 times in a row after step 57 (phase: save)" in item.reason for item in found] == [True] * warns
 
 

@@ -4,24 +4,24 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling._checks import ResumeChecked
-from contract.messages import Message, code_of
-from contract.protocol.control import Order, OrderKind
-from contract.protocol.gpu_health import FaultKind, GpuFault
-from contract.protocol.requests import Request, RequestKind
-from contract.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
-from contract.states import ControlPhase, JobState, RunState
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model._goodput import lost_time
-from supervisor.core.model._snapshots import distrust, retry_steps
-from supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
-from supervisor.core.model.serialization import judgement
-from supervisor.core.model.status import step_of
-from supervisor.core.policy._flush import PATIENCE_S
-from supervisor.core.policy.observed_events import news
-from supervisor.core.policy.rollback import stop_or_go
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.checks import ResumeChecked
+from ciuic.formats.protocol.control import Order, OrderKind
+from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.formats.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
+from ciuic.messages import Message, code_of
+from ciuic.states import ControlPhase, JobState, RunState
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.goodput import lost_time
+from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.model.snapshots import distrust, retry_steps
+from ciuic.supervisor.core.model.status import step_of
+from ciuic.supervisor.core.policy.flush import PATIENCE_S
+from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.core.policy.rollback import stop_or_go
 from tests.supervisor.core.make import NOW, bare, control, failure, history, node, seen, worker
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.world import small_config

@@ -5,15 +5,15 @@ from dataclasses import replace
 
 import pytest
 
-from contract.config.sections.supervision import Supervisor
-from contract.journaling import _events as ev
-from contract.journaling.replay import fold
-from contract.states import Cause
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.actions import Prepare, Wait
-from supervisor.core.model.observation import Neighbour
-from supervisor.core.policy import storm
-from supervisor.core.policy.decide import decide
+from ciuic.config.sections.supervision import Supervisor
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.replay import fold
+from ciuic.states import Cause
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.actions import Prepare, Wait
+from ciuic.supervisor.core.model.observation import Neighbour
+from ciuic.supervisor.core.policy import storm
+from ciuic.supervisor.core.policy.decide import decide
 from tests.codes import has
 from tests.supervisor.core.make import NOW, events, failure, history, seen
 from tests.supervisor.core.world import small_config

@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.journaling import _events as ev
-from supervisor.core.policy.tick_interval import SHORTEST_S, tick_interval, training_at
+from ciuic.formats.journal import events as ev
+from ciuic.supervisor.core.policy.tick_interval import SHORTEST_S, tick_interval, training_at
 from tests.supervisor.core.make import BEGUN, events, failure, history
 
 MEMBERS = ("n0", "n1")

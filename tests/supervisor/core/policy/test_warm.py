@@ -5,15 +5,15 @@ from itertools import product
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.messages import Message, code_of
-from contract.protocol._warm import COLD, cold_report
-from contract.states import Source, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model._warm import is_warm, why_cold
-from supervisor.core.policy.rollback import stop_or_go
-from tests.resume.test_policy import MEMBERS, config, running, saved, went
+from ciuic.formats.journal import events as ev
+from ciuic.formats.protocol.warm import COLD, cold_report
+from ciuic.messages import Message, code_of
+from ciuic.states import Source, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.warm import is_warm, why_cold
+from ciuic.supervisor.core.policy.rollback import stop_or_go
+from tests.ciuic_hook.resume.test_policy import MEMBERS, config, running, saved, went
 from tests.supervisor.core.make import NOW, bare, control, failure, history, seen
 from tests.supervisor.core.policy.test_decide import act
 

@@ -7,8 +7,8 @@ from collections import OrderedDict
 import pytest
 import torch
 
-from ciuic_hook._runtime.snapshots.image import Image
-from trainer.runtime.safe_load import safe_load
+from ciuic.trainer.runtime.safe_load import safe_load
+from ciuic_hook.shared.snapshots.image import Image
 
 CPU = torch.device("cpu")
 

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from ciuic_hook._runtime.snapshots.pace import Cost, Pace, snapshot_interval
-from contract.checkpoints.interval import Failures
-from contract.config.sections.checkpoint import Checkpoint
-from trainer.checkpointing.interval import Cadence
+from ciuic.config.sections.checkpoint import Checkpoint
+from ciuic.formats.checkpoints.interval import Failures
+from ciuic.trainer.checkpointing.interval import Cadence
+from ciuic_hook.shared.snapshots.pace import Cost, Pace, snapshot_interval
 
 DAY = 86400
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from contract.checkpoints import manifest
-from contract.snapshots.records import DISK_ONLY_VARIABLE, FLUSHED, SOCKET_VARIABLE
+from ciuic.formats.checkpoints import manifest
+from ciuic.formats.snapshots.records import DISK_ONLY_VARIABLE, FLUSHED, SOCKET_VARIABLE
 from tests.snapshots import Servers
 from tests.trainer.conftest import checks
 from tests.waiting import wait_for
@@ -15,9 +15,9 @@ slow = pytest.mark.slow
 
 PRELUDE = """
 import gc, os, signal, threading, torch
-from trainer.checkpointing.memory.snapshots import Snapshots
-from ciuic_hook._runtime.snapshots.transfer import Transfer
-from trainer.loop import Training
+from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic_hook.shared.snapshots.transfer import Transfer
+from ciuic.trainer.loop import Training
 rank = int(os.environ["RANK"])
 os.environ[{variable!r}] = {sockets!r}[rank]
 train = Training.train
@@ -74,8 +74,8 @@ Transfer._copy, Transfer.wait, streams.Event.synchronize = copying, waiting, syn
 """
 # Each snapshot's files equal those of DeepSpeed's unchanged save, also when a module replaces its buffers.
 COMPARED = """
-from trainer.checkpointing.memory.snapshots import _Collector
-from ciuic_hook._runtime.snapshots.capture import replaced
+from ciuic.trainer.checkpointing.memory.snapshots import _Collector
+from ciuic_hook.shared.snapshots.capture import replaced
 from tests.trainer.checkpointing.memory.test_image import same
 engine_files = Snapshots._engine_files
 def uncached(owner):
@@ -97,7 +97,7 @@ Snapshots._engine_files = compared
 """
 # The second snapshot after a restore is written into the files that were restored.
 REUSED = """
-from ciuic_hook._runtime.snapshots.client import Client
+from ciuic_hook.shared.snapshots.client import Client
 Training.train = train
 gc.disable()
 restored, begun, ask = set(), [], Client._ask
@@ -145,8 +145,8 @@ def where(record):
 
 def final_state(run):
     """Checksums of the last checkpoint's tensors."""
-    from trainer.checkpointing.snapshot import _tensors
-    from trainer.runtime.safe_load import safe_load
+    from ciuic.trainer.checkpointing.host_copy import _tensors
+    from ciuic.trainer.runtime.safe_load import safe_load
 
     paths = sorted(manifest.directories(run.run)[0].glob("*_states.pt"))
     return {path.name: [each.double().sum().item() for each in _tensors(safe_load(path))] for path in paths}
@@ -290,13 +290,13 @@ Training.save = lambda self, progress, *more, **named: (
 @slow
 def test_weights_that_are_not_finite_on_one_rank_never_count(bench):
     breaking = """
-import trainer.loop
-finite, calls = trainer.loop.weights_are_finite, []
+import ciuic.trainer.loop
+finite, calls = ciuic.trainer.loop.weights_are_finite, []
 def checking(engine):
     calls.append(1)
     return finite(engine) and not (rank == 1 and len(calls) == 2)
-trainer.loop.weights_are_finite = checking
-trainer.step.refuse_broken_weights = lambda ranks, watch, unsound: unsound and die()
+ciuic.trainer.loop.weights_are_finite = checking
+ciuic.trainer.step.refuse_broken_weights = lambda ranks, watch, unsound: unsound and die()
 """
     run = made(bench)
     with Servers(run.run, 2) as servers:
@@ -330,7 +330,7 @@ def test_host_memory_is_copied_beside_the_next_passes(bench, deepspeed):
 
 # In the middle of DeepSpeed's save for the second snapshot.
 FAILS_ON_ONE_RANK = """
-from trainer.checkpointing.memory.snapshots import _Collector
+from ciuic.trainer.checkpointing.memory.snapshots import _Collector
 save = _Collector.save
 def saving(self, state_dict, path):
     if rank == 1 and "step-000000002" in path:
@@ -352,7 +352,7 @@ def test_an_error_in_one_ranks_snapshot_leaves_the_training_as_it_is(bench, stag
 
 
 NO_CLONES = """
-from trainer.checkpointing.snapshot import _tensors
+from ciuic.trainer.checkpointing.host_copy import _tensors
 engine_files = Snapshots._engine_files
 def compared(self, name):
     files = engine_files(self, name)

@@ -7,18 +7,18 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ciuic_hook._runtime.snapshots import client, reading
+from ciuic.config.sections.checkpoint import Checkpoint
+from ciuic.formats.checkpoints.manifest import Bounds, Manifest
+from ciuic.formats.layout import RunDir
+from ciuic.trainer.checkpointing.memory import reader
+from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic.trainer.runtime.channel import Channel
+from ciuic.trainer.runtime.shared_reads import Team
+from ciuic.trainer.step import Wishes
+from ciuic_hook.shared.snapshots import client, reading
 from ciuic_progress import NullPage
-from contract.checkpoints.manifest import Bounds, Manifest
-from contract.config.sections.checkpoint import Checkpoint
-from contract.layout import RunDir
 from tests.snapshots import Servers
 from tests.waiting import freeze
-from trainer.checkpointing.memory import reader
-from trainer.checkpointing.memory.snapshots import Snapshots
-from trainer.runtime.channel import Channel
-from trainer.runtime.team import Team
-from trainer.step import Wishes
 
 MANIFEST = Manifest(run="run", step=1, attempt=1, generation=1, world_size=1, tokens=0, position=0, shards=())
 
@@ -31,8 +31,10 @@ def taken(tmp_path, monkeypatch):
         servers.generation(1)
         for name, value in servers.environment("0").items():
             monkeypatch.setenv(name, value)
-        monkeypatch.setattr("trainer.checkpointing.memory.snapshots._remember_structure", lambda _: None)
-        monkeypatch.setattr("trainer.checkpointing.memory.snapshots.on_its_own", contextlib.nullcontext)
+        monkeypatch.setattr(
+            "ciuic.trainer.checkpointing.memory.snapshots._remember_structure", lambda _: None
+        )
+        monkeypatch.setattr("ciuic.trainer.checkpointing.memory.snapshots.on_its_own", contextlib.nullcontext)
         engine = SimpleNamespace(module=torch.nn.Identity(), checkpoint_engine=None)
         engine.zero_optimization_stage = lambda: 0
         engine.save_checkpoint = lambda *_, **__: None
@@ -59,7 +61,7 @@ def test_waiting_for_a_frozen_server_is_bounded_and_is_no_hang(taken, monkeypatc
     marks.clear()
     two_s_later = time.monotonic() + 2
     clock = SimpleNamespace(monotonic=lambda: two_s_later, perf_counter=time.perf_counter)
-    monkeypatch.setattr("ciuic_hook._runtime.snapshots.writer.time", clock)
+    monkeypatch.setattr("ciuic_hook.shared.snapshots.writer.time", clock)
     assert snapshots.before_update(Wishes()).no_snapshot  # it is not asked again so soon
 
 

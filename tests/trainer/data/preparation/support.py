@@ -7,8 +7,8 @@ import numpy as np
 from tokenizers import Tokenizer
 from typer.testing import CliRunner
 
+from ciuic.cli.trainer.app import app
 from tests.supervisor.schemas import check
-from trainer.cli.app import app
 
 
 def jsonl(records, **options):

@@ -7,7 +7,7 @@ import pytest
 from pyarrow import parquet
 from tokenizers import Tokenizer, processors
 
-from contract.config.sections.data import Corpus, Data
+from ciuic.config.sections.data import Corpus, Data
 from tests.trainer.data.preparation.support import (
     chat,
     invoke,

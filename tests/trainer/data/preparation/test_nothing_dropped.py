@@ -8,6 +8,7 @@ import shlex
 import pytest
 from typer.testing import CliRunner
 
+from ciuic.cli.trainer.app import app
 from tests.trainer.data.preparation.support import (
     chat,
     jsonl,
@@ -19,7 +20,6 @@ from tests.trainer.data.preparation.support import (
     write,
 )
 from tests.trainer.data.preparation.test_conversations import arguments, template
-from trainer.cli.app import app
 
 
 def records(extra, answer="Yes."):

@@ -8,8 +8,8 @@ import pytest
 from pyarrow import parquet
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from contract.config.conversations import split_problems
-from contract.config.sections.data import Data
+from ciuic.config.conversations import split_problems
+from ciuic.config.sections.data import Data
 from tests.trainer.data.preparation.support import (
     chat,
     invoke,

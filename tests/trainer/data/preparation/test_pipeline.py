@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 import xxhash
 
+from ciuic.trainer.data.ingest.errors import PrepareError
+from ciuic.trainer.data.preparation import pipeline, plan, workers, workspace
+from ciuic.trainer.data.preparation.settings import Options, Recipe
+from ciuic.trainer.data.preparation.splits import is_held_out
 from tests.corpus import prepare
 from tests.trainer.data.preparation.support import chat, jsonl, prepared, refused, snapshot, texts, write
 from tests.trainer.tiny_published import tokenizer_folder
-from trainer.data.ingest.errors import PrepareError
-from trainer.data.preparation import pipeline, plan, workers, workspace
-from trainer.data.preparation.settings import Options, Recipe
-from trainer.data.preparation.splits import is_held_out
 
 RECIPE = Recipe(vocab_size=280, validation_share=0.2, shard_tokens=90)
 
@@ -71,8 +71,8 @@ def test_changed_input_or_damaged_output_starts_over(tmp_path, monkeypatch, chan
 
 KILLED = """
 import os, sys
-from trainer.cli.app import app
-from trainer.data.preparation import pipeline, plan, workspace
+from ciuic.cli.trainer.app import app
+from ciuic.trainer.data.preparation import pipeline, plan, workspace
 plan.BATCH_CHARACTERS, pipeline.CHECKPOINT_INTERVAL_S, save = 1000, 0, workspace.checkpoint
 workspace.checkpoint = lambda *given: (save(*given), print("torch" in sys.modules, flush=True), os.kill(os.getpid(), 9))
 app()

@@ -16,9 +16,9 @@ import pyarrow as pa
 import pytest
 from pyarrow import ipc, parquet
 
+from ciuic.trainer.data.ingest.json_records import JsonRecords
 from tests.trainer.data.preparation.support import invoke, jsonl, prepared, refused, texts, tokens, write
 from tests.trainer.tiny_published import tokenizer_folder
-from trainer.data.ingest.json_records import JsonRecords
 
 TEXTS = ["今天的天气很好，我们去公园散步。", 'a "quoted", line;\nand\ta second', "007"]
 RECORDS = [{"id": number, "text": text} for number, text in enumerate(TEXTS)]

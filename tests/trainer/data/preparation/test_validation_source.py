@@ -9,6 +9,8 @@ import pyarrow as pa
 import pytest
 from pyarrow import feather, parquet
 
+from ciuic.trainer.data.preparation import pipeline, plan
+from ciuic.trainer.data.preparation.settings import Options
 from tests.corpus import prepare
 from tests.trainer.data.preparation.support import (
     chat,
@@ -22,8 +24,6 @@ from tests.trainer.data.preparation.support import (
 )
 from tests.trainer.data.preparation.test_pipeline import RECIPE, corpus
 from tests.trainer.tiny_published import tokenizer_folder
-from trainer.data.preparation import pipeline, plan
-from trainer.data.preparation.settings import Options
 
 HELD = "--validation-source"
 WRITERS = {

@@ -4,16 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.history import History
-from contract.journaling.replay import fold
-from contract.protocol.requests import Request, RequestKind
-from contract.states import RunState
-from supervisor.core.alerting.digest import digests
-from supervisor.core.detect.judge import judge
-from supervisor.core.model.actions import Answer, Tell
-from supervisor.core.policy.commands.silences import heard
-from supervisor.core.policy.decide import decide
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.history import History
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.requests import Request, RequestKind
+from ciuic.states import RunState
+from ciuic.supervisor.core.alerting.digest import digests
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model.actions import Answer, Tell
+from ciuic.supervisor.core.policy.commands.silences import heard
+from ciuic.supervisor.core.policy.decide import decide
 from tests.codes import has
 from tests.supervisor.core.make import NOW, events, failure, history, seen
 from tests.supervisor.core.world import small_config

@@ -6,25 +6,25 @@ from itertools import combinations
 
 import pytest
 
-from contract.journaling import _events as ev
-from contract.journaling.encoding import decode, encode
-from contract.journaling.replay import fold
-from contract.memory.estimate import ModelFacts
-from contract.messages import localize
-from contract.protocol.gpu_health import FaultKind, GpuFault
-from contract.protocol.speed import Details
-from contract.snapshots.report import SNAPSHOTS, SnapshotReport
-from contract.states import JobState, Phase, VerdictKind
-from supervisor.core.detect.judge import judge
-from supervisor.core.messages.events import DESCRIPTIONS
-from supervisor.core.model import actions as do
-from supervisor.core.model.metrics_window import Curve, CurveLook, Pace, row_from
-from supervisor.core.model.observation import JobLook
-from supervisor.core.model.serialization import judgement
-from supervisor.core.policy import notices
-from supervisor.core.policy.decide import decide
-from tests.supervisor.conftest import config_of
+from ciuic.config.memory.estimate import ModelFacts
+from ciuic.formats.journal import events as ev
+from ciuic.formats.journal.encoding import decode, encode
+from ciuic.formats.journal.replay import fold
+from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault
+from ciuic.formats.protocol.speed import Details
+from ciuic.formats.snapshots.report import SNAPSHOTS, SnapshotReport
+from ciuic.messages import localize
+from ciuic.states import JobState, Phase, VerdictKind
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.messages.events import DESCRIPTIONS
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.metrics_window import Curve, CurveLook, Pace, row_from
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.serialization import judgement
+from ciuic.supervisor.core.policy import notices
+from ciuic.supervisor.core.policy.decide import decide
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, failure, node, seen, worker
+from tests.supervisor.runs import config_of
 
 ALL = ("n0", "n1", "n2", "n3")
 FULL = (*BEGUN[:3], replace(BEGUN[3], members=ALL), *BEGUN[4:])

@@ -1,11 +1,11 @@
 """A job that a limit keeps waiting gives up its spares, and one that has fewer says so."""
 
-from contract.journaling.replay import fold
-from contract.states import JobState
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook
-from supervisor.core.policy.decide import decide
+from ciuic.formats.journal.replay import fold
+from ciuic.states import JobState
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.policy.decide import decide
 from tests.supervisor.core.make import BEGUN, NOW, events, history, seen
 from tests.supervisor.core.world import small_config
 

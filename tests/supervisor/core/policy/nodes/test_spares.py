@@ -5,11 +5,11 @@ from itertools import product
 
 import pytest
 
-from contract.states import AgentPhase, JobState, RunState
-from supervisor.core.detect.judge import judge
-from supervisor.core.model import actions as do
-from supervisor.core.model.observation import JobLook, NodeSeen
-from supervisor.core.policy.decide import decide
+from ciuic.states import AgentPhase, JobState, RunState
+from ciuic.supervisor.core.detect.judge import judge
+from ciuic.supervisor.core.model import actions as do
+from ciuic.supervisor.core.model.observation import JobLook, NodeSeen
+from ciuic.supervisor.core.policy.decide import decide
 from tests.codes import has
 from tests.matrix import cases
 from tests.supervisor.core.make import NOW, bare, failure, history, node, seen

@@ -1,5 +1,0 @@
-"""Job submission, node tuning and the node agent."""
-
-from runpy import run_path
-
-run_path(f"{__path__[0].rpartition('/')[0]}/ciuic_bootstrap.py")["initialize"](__spec__)

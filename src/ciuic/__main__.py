@@ -1,0 +1,5 @@
+"""`python -m ciuic`: the same as the `ciuic` command."""
+
+from ciuic.cli.main import main
+
+main()

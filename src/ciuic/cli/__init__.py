@@ -1,0 +1,1 @@
+"""The `ciuic` command. Only this package knows all the others."""

@@ -1,0 +1,1 @@
+"""Files, mounts, processes and secrets of this machine, and this installation."""

@@ -1,0 +1,1 @@
+"""A hand-written loop that calls `ciuic_progress.keep`."""

@@ -1,0 +1,1 @@
+"""The record of a script's checkpoints, and their protected copies."""

@@ -1,0 +1,1 @@
+"""Compares a resumed training with the one that was saved."""

@@ -1,0 +1,1 @@
+"""Follows runs, detects their failures, restarts them and sends alerts."""
