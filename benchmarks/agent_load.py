@@ -16,7 +16,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # benchmarks/ is n
 from ciuic.agent.inbox import Inbox
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import Control, Go, create_go, write_control
-from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat, encode, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, HeartbeatFile, WorkerHeartbeat, encode, read_beat
 from ciuic.formats.protocol.peers import SummaryFiles
 from ciuic.states import AgentPhase, ControlPhase
 from tests.waiting import wait_for
@@ -25,9 +25,11 @@ TRAINING_S = 20
 GENERATIONS = {1: "start", 2: "recovery"}
 
 
-def beat_of(number: int, generation: int, sequence: int) -> Beat:
-    workers = tuple(WorkerBeat(rank=8 * number + local, local_rank=local, pid=local) for local in range(8))
-    beat = Beat(
+def beat_of(number: int, generation: int, sequence: int) -> Heartbeat:
+    workers = tuple(
+        WorkerHeartbeat(rank=8 * number + local, local_rank=local, pid=local) for local in range(8)
+    )
+    beat = Heartbeat(
         node=f"n{number}", attempt=1, generation=generation, sequence=sequence, phase=AgentPhase.READY
     )
     return replace(beat, ready_for=generation, workers=workers)
@@ -58,7 +60,10 @@ def requests() -> int:
 
 def agent(run: RunDir, nodes: int) -> dict[str, float]:
     """The requests of a start and of a recovery, those of a second of training, and how long each phase took."""
-    news, file = Inbox(run, 1, local=False, tell=print, agents=nodes), BeatFile(run.attempt(1).beat("n0"))
+    news, file = (
+        Inbox(run, 1, local=False, tell=print, agents=nodes),
+        HeartbeatFile(run.attempt(1).beat("n0")),
+    )
     rates, sequence, written_at = {}, 0, 0.0
 
     def phase(name: str, generation: int, over) -> None:

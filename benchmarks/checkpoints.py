@@ -101,7 +101,7 @@ class Training:
         from ciuic.formats.layout import RunDir
         from ciuic.trainer.engine import build_engine, deepspeed_config
         from ciuic.trainer.modeling.build import architecture, build_model
-        from ciuic.trainer.optim.grad_clip import Watch
+        from ciuic.trainer.optim.grad_clip import UpdateMonitor
         from ciuic.trainer.optim.param_groups import Layout, groups_of
         from ciuic.trainer.runtime.distributed import Ranks
         from ciuic.trainer.runtime.worker import worker_from_environment
@@ -113,7 +113,7 @@ class Training:
         shape = architecture(config.model, vocab_size=VOCABULARY, sequence_length=LENGTH)
         model = build_model(shape, seed=1)
         settings = deepspeed_config(config, ranks=1) | self.settings
-        watch = Watch(limit=lambda: float("inf"))
+        watch = UpdateMonitor(limit=lambda: float("inf"))
         self.engine = build_engine(config, settings, model, Layout.BY_LAYER, watch)
         self.groups = groups_of(self.engine.module, config.model.layers, Layout.BY_LAYER)
         dice = torch.Generator().manual_seed(1)
@@ -175,15 +175,15 @@ class Ours(Training):
 
     def step(self) -> None:
         super().step()
-        self.checkpoints.look(self.checkpoints.wishes())
+        self.checkpoints.poll(self.checkpoints.wishes())
 
     def save(self, number: int) -> None:
         from ciuic.trainer.runtime.progress import Progress
-        from ciuic.trainer.step import Wishes
+        from ciuic.trainer.step import StepRequests
 
         self.started = time.time()
         progress = Progress(step=number + 1)
-        self.checkpoints.save(self.engine, progress, Wishes(), loss=1.0, val_loss=None, must=False)
+        self.checkpoints.save(self.engine, progress, StepRequests(), loss=1.0, val_loss=None, must=False)
         self.names.append(self.run.checkpoint(number + 1, self.worker.attempt, self.worker.generation).name)
 
     def saving(self) -> bool:

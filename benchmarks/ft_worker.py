@@ -13,20 +13,20 @@ sys.path.append(sys.argv.pop(1))
 
 from nvidia_resiliency_ext.fault_tolerance import RankMonitorClient  # type: ignore[import-not-found]
 
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 
 def main() -> int:
     """Train, and report each finished step."""
     client = RankMonitorClient()
     client.init_workload_monitoring()
-    plain = WorkerPage.report
+    plain = ProgressRecord.report
 
-    def report(page: WorkerPage, **figures: Any) -> None:
+    def report(page: ProgressRecord, **figures: Any) -> None:
         plain(page, **figures)
         client.send_heartbeat()
 
-    WorkerPage.report = report  # type: ignore[method-assign]
+    ProgressRecord.report = report  # type: ignore[method-assign]
     from ciuic.trainer.main import main as train
 
     return train()

@@ -25,17 +25,17 @@ def _show(folder: str, phase: str, owner: Any, *names: str) -> None:
 def in_worker(folder: str) -> None:
     import ciuic.trainer.preload  # noqa: F401
     from ciuic.trainer.checkpointing.manager import Checkpoints
-    from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+    from ciuic.trainer.checkpointing.memory.snapshots import EngineSnapshots
 
-    _show(folder, "snapshot", Snapshots, "_write")
+    _show(folder, "snapshot", EngineSnapshots, "_write")
     _show(folder, "restore", Checkpoints, "_load_same")
 
 
 def in_server(folder: str) -> None:
     from ciuic.agent.snapshots.replication import Replication
-    from ciuic.agent.snapshots.restoring import Restoring
+    from ciuic.agent.snapshots.restoring import RestoreHandlers
     from ciuic.agent.snapshots.writing import Writing
 
     _show(folder, "snapshot", Writing, "_hash")
     _show(folder, "replication", Replication, "_transfer", "_receive")
-    _show(folder, "restore", Restoring, "find", "_verify", "_fetch")
+    _show(folder, "restore", RestoreHandlers, "find", "_verify", "_fetch")

@@ -78,7 +78,7 @@ def run_arm(zero: dict[str, Any], data: Path, steps: int, *, built: bool) -> dic
     from ciuic.trainer.runtime.distributed import Ranks
     from ciuic.trainer.runtime.stop import install
     from ciuic.trainer.runtime.worker import worker_from_environment
-    from ciuic_progress import WorkerPage
+    from ciuic_progress import ProgressRecord
 
     run = RunDir(path=data.parent / f"run-{os.environ['MASTER_PORT']}")
     worker = worker_from_environment(os.environ, run.path)
@@ -91,7 +91,7 @@ def run_arm(zero: dict[str, Any], data: Path, steps: int, *, built: bool) -> dic
         model = build_model(given.shape, seed=1, divided=divided)
         whole = sum(getattr(p, "ds_numel", p.numel()) for p in model.parameters()) * 4 / 2**20
         return {"peak_mb": memory("VmHWM") - before, "whole_mb": whole}
-    page = WorkerPage.create(run.path / f"page-{worker.rank}", rank=worker.rank)
+    page = ProgressRecord.create(run.path / f"page-{worker.rank}", rank=worker.rank)
     training, progress = assembly.assemble(given, worker, ranks, page, install())
     seconds, losses = [], []
     for _ in range(steps):

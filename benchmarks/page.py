@@ -33,7 +33,7 @@ from benchmarks.document import put
 from benchmarks.supervisor import Field, Running, one_round
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.adapters.queues import Queues
-from ciuic.supervisor.dashboard.auth import Door, Place
+from ciuic.supervisor.dashboard.auth import Authenticator, Place
 from ciuic.supervisor.service.daemon import Daemon, Options
 
 ROWS = {
@@ -71,7 +71,7 @@ def free_port() -> int:
 
 
 def cookie(port: int) -> str:
-    return Door(Place(host="", port=port, token=TOKEN)).cookie_for(TOKEN).partition(";")[0]
+    return Authenticator(Place(host="", port=port, token=TOKEN)).cookie_for(TOKEN).partition(";")[0]
 
 
 def picture(port: int, run: str) -> tuple[str, int, int]:
@@ -148,7 +148,7 @@ def rounds(daemon: Daemon, field: Field, ticks: int) -> list[float]:
         if number:  # the first of a turn finds other things in the caches
             walls.append(time.perf_counter() - began)
         if daemon._page is not None:
-            daemon._page.painter.ticked()
+            daemon._page.publisher.ticked()
         time.sleep(max(0.0, due - time.perf_counter()))
     return walls
 
@@ -160,18 +160,18 @@ def measure(runs: int, nodes: int, run: str, ticks: int) -> dict[str, float]:
         leadership = take(field.root)
         place = Place(host="127.0.0.1", port=free_port(), token=TOKEN)
         daemon = Daemon(field.root, leadership, Options(page=place), lambda _: None)
-        daemon._world = replace(daemon._world, queues=Queues(time.monotonic, slurm=Running()))
+        daemon._services = replace(daemon._services, queues=Queues(time.monotonic, slurm=Running()))
         one_round(daemon)
-        daemon._page.painter.ticked()
+        daemon._page.publisher.ticked()
         walls: dict[int, list[float]] = {0: [], 1: [], CROWD: []}
         told: dict[int, list[dict[str, Any]]] = {1: [], CROWD: []}
         page = daemon._page
         rounds(daemon, field, 2)
         for _ in range(TURNS):
-            daemon._page = None  # nobody looks: the painter sleeps
+            daemon._page = None  # nobody looks: the publisher sleeps
             walls[0] += rounds(daemon, field, ticks)
             daemon._page = page
-            page.painter.ticked()
+            page.publisher.ticked()
             for count in (1, CROWD):
                 viewers = Viewers(place.port, run, count)
                 walls[count] += rounds(daemon, field, ticks)

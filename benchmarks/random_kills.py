@@ -37,7 +37,7 @@ from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import read_control
 from ciuic.slurm.scheduler.queue import read_beats
 from ciuic.states import ControlPhase
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 SERVER = "ciuic.agent.snapshots.server"
 SHAPES = {1: (3, 1), 2: (2, 2), 3: (2, 1)}  # ZeRO stage → nodes, ranks on each
@@ -132,7 +132,7 @@ def members(run: RunDir, attempt: int) -> Iterator[Node]:
         alive = {pid: line for pid in (beat.pid, *runs.children(beat.pid)) if (line := command_line(pid))}
         ranks = []
         for _, path in pages_of(run, attempt, beat.node):
-            with suppress(OSError, ValueError), closing(WorkerPage(path)) as page:
+            with suppress(OSError, ValueError), closing(ProgressRecord(path)) as page:
                 ranks += alive.keys() & {page.read().pid}
         servers = [pid for pid, line in alive.items() if SERVER in line]
         if ranks and servers:

@@ -18,7 +18,7 @@ from ciuic.config.sections.alerts import Alerts
 from ciuic.formats.journal.events import StateChanged
 from ciuic.formats.journal.file import JournalReader
 from ciuic.formats.layout import Root, RunDir, parse_metrics_name
-from ciuic.formats.protocol.heartbeat import Beat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, read_beat
 
 HERE = Path(__file__).resolve().parent.parent
 RECIPE = HERE / "configs" / "tiny-local.toml"
@@ -123,7 +123,7 @@ class Launched:
 
 
 class Supervised(Launched):
-    def beats(self, generation: Generation) -> list[Beat]:
+    def beats(self, generation: Generation) -> list[Heartbeat]:
         found = map(read_beat, sorted(self.run.attempt(generation[0]).beats.glob("*")))
         return [beat for beat in found if beat and (beat.attempt, beat.generation) == generation]
 
@@ -144,9 +144,9 @@ class Supervised(Launched):
         arguments = [name, self.run.run_id, "--root", str(self.run.path.parent)]
         subprocess.run([*CIUIC, *arguments], check=False, cwd=HERE, capture_output=True)
 
-    def _beat_of(self, rank: int) -> Beat:
+    def _beat_of(self, rank: int) -> Heartbeat:
         newest = max(generations(self.run))
-        found: list[Beat] = []
+        found: list[Heartbeat] = []
 
         def look() -> bool:
             found.extend(

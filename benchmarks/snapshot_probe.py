@@ -25,8 +25,8 @@ from deepspeed.runtime.checkpoint_engine.torch_checkpoint_engine import TorchChe
 from ciuic.trainer.checkpointing import resume
 from ciuic.trainer.checkpointing.manager import Checkpoints
 from ciuic.trainer.checkpointing.memory.reader import detach_optimizer
-from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
-from ciuic.trainer.loop import Training
+from ciuic.trainer.checkpointing.memory.snapshots import EngineSnapshots
+from ciuic.trainer.loop import TrainingLoop
 from ciuic.trainer.reshape.partitions import inner_optimizer
 from ciuic_hook.shared.snapshots import writer
 
@@ -197,14 +197,14 @@ class Probe:
 
     def watch(self) -> None:
         """Keep the digests and the stalls, outside what is timed."""
-        load, snapshot = Checkpoints.load, Training.snapshot
+        load, snapshot = Checkpoints.load, TrainingLoop.snapshot
 
         def loaded(checkpoints: Checkpoints, engine: Any, *arguments: Any) -> Any:
             progress = load(checkpoints, engine, *arguments)
             self.restored = digest(engine) if self.path.exists() else 0
             return progress
 
-        def taken(training: Training, *arguments: Any, **options: Any) -> None:
+        def taken(training: TrainingLoop, *arguments: Any, **options: Any) -> None:
             if self.peer is not None:
                 self.peer.finish()
             self.marks.append(self.spent["stall"])
@@ -214,7 +214,7 @@ class Probe:
             self.saved = digest(training.engine)
             snapshot(training, *arguments, **options)
 
-        Checkpoints.load, Training.snapshot = loaded, taken
+        Checkpoints.load, TrainingLoop.snapshot = loaded, taken
 
     def report(self, engine: Any) -> None:
         size = sum(tensor.nbytes for tensor in state_of(engine).values())
@@ -248,8 +248,8 @@ def _replace_by(peer: type[Distributed | Flash], probe: Probe, interval: int) ->
         return progress
 
     Checkpoints.load = load
-    Snapshots.due = lambda *_: next(steps) % interval == 0
-    Training.snapshot = lambda _, progress, **__: probe.peer.save(progress.step)
+    EngineSnapshots.due = lambda *_: next(steps) % interval == 0
+    TrainingLoop.snapshot = lambda _, progress, **__: probe.peer.save(progress.step)
 
 
 def install(way: str, folder: str, saves: int, interval: int) -> None:
@@ -258,9 +258,11 @@ def install(way: str, folder: str, saves: int, interval: int) -> None:
         _replace_by(PEERS[way], probe, interval)
     else:
         writer.has_free_core, writer._BUFFERS_WAIT_S = lambda _: False, 60  # blocking, like the peers
-        probe.time(Snapshots, "before_update", "stall")  # waits for the copy, the checksums and the replica
+        probe.time(
+            EngineSnapshots, "before_update", "stall"
+        )  # waits for the copy, the checksums and the replica
         probe.time(resume, "find_snapshot", "restore")
         probe.time(Checkpoints, "layout", "restore")
         probe.time(Checkpoints, "load", "restore")
-    probe.time(Training, "snapshot", "stall")
+    probe.time(TrainingLoop, "snapshot", "stall")
     probe.watch()

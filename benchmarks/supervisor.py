@@ -32,7 +32,7 @@ from ciuic.formats.journal import encoding
 from ciuic.formats.journal import events as ev
 from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.protocol.control import Control, write_control
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, encode
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, encode
 from ciuic.slurm.scheduler.queue import JobSeen
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
 from ciuic.supervisor.adapters.leadership import take
@@ -64,7 +64,7 @@ NOTE = (
 class Running:
     """A queue for which everything runs."""
 
-    def look(self, jobs):
+    def poll(self, jobs):
         return {job.key: JobSeen(state=JobState.RUNNING, job_id=job.job_id) for job in jobs}
 
     def cancel(self, job, *, force):
@@ -125,10 +125,12 @@ class Field:
                 with run.attempt(1).log(name).open("a") as file:
                     file.write(line)
 
-    def _beat(self, number: int) -> Beat:
-        worker = WorkerBeat(rank=0, local_rank=0, pid=1, step=self.sequence, phase=Phase.FORWARD, idle_s=0.1)
+    def _beat(self, number: int) -> Heartbeat:
+        worker = WorkerHeartbeat(
+            rank=0, local_rank=0, pid=1, step=self.sequence, phase=Phase.FORWARD, idle_s=0.1
+        )
         first = number * RANKS
-        return Beat(
+        return Heartbeat(
             node=self.names[number],
             attempt=1,
             generation=2,
@@ -160,7 +162,7 @@ def measure(runs: int, nodes: int, events: int, ticks: int) -> dict[str, float]:
         leadership = take(field.root)
         daemon = Daemon(field.root, leadership, Options(), lambda _: None)
         queues = Queues(time.monotonic, slurm=Running())
-        daemon._world = replace(daemon._world, queues=queues)
+        daemon._services = replace(daemon._services, queues=queues)
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         began = time.perf_counter()
         one_round(daemon)

@@ -139,7 +139,7 @@ def ours(config: Any, case: str, marks: Marks) -> None:
     from ciuic.trainer.runtime.distributed import Ranks
     from ciuic.trainer.runtime.stop import install
     from ciuic.trainer.runtime.worker import worker_from_environment
-    from ciuic_progress import WorkerPage
+    from ciuic_progress import ProgressRecord
 
     if case == "null":
         assembly.build_model = lambda shape, **_: null_model(shape)
@@ -155,7 +155,7 @@ def ours(config: Any, case: str, marks: Marks) -> None:
         worker = worker_from_environment(os.environ, run.path)
         given = assembly.plan(config, run, ranks=1)
         ranks = Ranks(worker, accelerator="cpu", timeout_s=60, patience_s=60)
-        page = WorkerPage.create(run.path / "page", rank=0)
+        page = ProgressRecord.create(run.path / "page", rank=0)
         training, progress = assembly.assemble(given, worker, ranks, page, install())
         with closing(training.metrics):
             training.train(progress)

@@ -146,7 +146,7 @@ class PageReading:
     marked_at: float = field(default=0.0, compare=False)
 
 
-class WorkerPage:
+class ProgressRecord:
     """A mapped page, for the worker that marks it and the agent that reads it.
 
     `listener` hears the word of each region of the step that begins.
@@ -168,7 +168,7 @@ class WorkerPage:
             raise ValueError(f"{path}: not a worker page of this version")
 
     @classmethod
-    def create(cls, path: Path, *, rank: int) -> WorkerPage:
+    def create(cls, path: Path, *, rank: int) -> ProgressRecord:
         """A fresh page for one rank (the agent does this before the worker starts)."""
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(bytes(SIZE))
@@ -312,12 +312,12 @@ class WorkerPage:
         return value if isinstance(value, dict) else None
 
 
-def _step_on(page: WorkerPage) -> int:
+def _step_on(page: ProgressRecord) -> int:
     """For the hook, which needs it in every backward pass and nothing else of `read`."""
     return int(page._ints[_STEP])  # noqa: SLF001
 
 
-def _offer(page: WorkerPage, capabilities: int, offered: bool = True) -> None:
+def _offer(page: ProgressRecord, capabilities: int, offered: bool = True) -> None:
     """Add these to what the rank can do, or withdraw them."""
     ints = page._ints  # noqa: SLF001
     ints[_FLAGS] = ints[_FLAGS] | int(capabilities) if offered else ints[_FLAGS] & ~int(capabilities)
@@ -347,7 +347,7 @@ def _whole_words(kept: str, trimmed: str) -> str:
     return trimmed if 2 * len(trimmed) >= len(kept) else kept
 
 
-class NullPage(WorkerPage):
+class NullPage(ProgressRecord):
     """Stands in when no agent started us, so that callers need no branch."""
 
     def __init__(self) -> None:
@@ -357,7 +357,7 @@ class NullPage(WorkerPage):
         self._floats = memoryview(self._map).cast("d")
 
 
-def page_from_environment() -> WorkerPage:
+def page_from_environment() -> ProgressRecord:
     """This rank's page, from the agent (CIUIC_PAGE) or the start-up hook; otherwise one that nobody reads."""
     hook = sys.modules.get("ciuic_hook.startup")
     path = hook.page_for_program() if hook else None
@@ -365,7 +365,7 @@ def page_from_environment() -> WorkerPage:
         path = os.environ.get(VARIABLE, "")
     if not os.access(path, os.F_OK):  # also in a process that has outlived its run
         return NullPage()
-    page = WorkerPage(Path(path))
+    page = ProgressRecord(Path(path))
     page.started()
     return page
 

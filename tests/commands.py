@@ -95,7 +95,7 @@ def _server() -> Forks:
 
 
 def _execute(command: list[str], env: dict[str, str], cwd: str, output: list[str]) -> None:
-    from ciuic import main
+    from ciuic.cli.main import main
 
     os.setsid()
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

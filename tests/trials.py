@@ -16,7 +16,7 @@ from ciuic.config import RunConfig, parse
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import Control, read_control, read_go, write_control
 from ciuic.formats.protocol.exits import read_exits
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, read_beat
 from ciuic.formats.protocol.metrics import merged
 from ciuic.slurm import local_jobs
 from ciuic.slurm.scheduler.queue import Job, LocalQueue
@@ -57,12 +57,12 @@ class Trial:
 
     @property
     def state(self):
-        return self.queue.look([self.job])[self.job.key]
+        return self.queue.poll([self.job])[self.job.key]
 
-    def beat(self, node: str) -> Beat | None:
+    def beat(self, node: str) -> Heartbeat | None:
         return read_beat(self.run.attempt(1).beat(node))
 
-    def worker(self, rank: int, generation: int = 1) -> WorkerBeat | None:
+    def worker(self, rank: int, generation: int = 1) -> WorkerHeartbeat | None:
         for path in self.run.attempt(1).beats.glob("*"):
             beat = read_beat(path)
             if beat and beat.generation == generation:
@@ -71,7 +71,7 @@ class Trial:
                         return worker
         return None
 
-    def at_step(self, rank: int, step: int, generation: int = 1) -> WorkerBeat:
+    def at_step(self, rank: int, step: int, generation: int = 1) -> WorkerHeartbeat:
         def look():
             worker = self.worker(rank, generation)
             return worker if worker and worker.step >= step else None
@@ -130,7 +130,7 @@ class Trial:
         # Agents that were killed leave their pages to the next attempt, which never comes here.
         shutil.rmtree(page_directory(self.run, 1, 1).parent, ignore_errors=True)
 
-    def _beats(self) -> list[Beat]:
+    def _beats(self) -> list[Heartbeat]:
         return [beat for path in self.run.attempt(1).beats.glob("*") if (beat := read_beat(path))]
 
 

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from ciuic import application
+from ciuic.cli.main import application
 from ciuic.config import RunConfig
 from ciuic.config.ineffective import scopes
 from ciuic.config.sections.base import Section

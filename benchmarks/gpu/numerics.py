@@ -205,9 +205,9 @@ class Bench:
         from ciuic.trainer import assembly
         from ciuic.trainer.batch.clock import NoClock
         from ciuic.trainer.runtime.stop import install
-        from ciuic_progress import WorkerPage
+        from ciuic_progress import ProgressRecord
 
-        page = WorkerPage.create(self.run.path / "page", rank=0)
+        page = ProgressRecord.create(self.run.path / "page", rank=0)
         training, progress = assembly.assemble(self.given, self.worker, self.ranks, page, install())
 
         def step() -> float:
@@ -265,12 +265,12 @@ def eager(name: str, bench: Bench) -> list[dict[str, Any]]:
     from ciuic.trainer.engine import build_engine
     from ciuic.trainer.modeling.build import build_model
     from ciuic.trainer.modeling.tuning import thrifty
-    from ciuic.trainer.optim.grad_clip import Watch
+    from ciuic.trainer.optim.grad_clip import UpdateMonitor
     from ciuic.trainer.optim.param_groups import Layout
 
     model: Any = thrifty(build_model(bench.given.shape, seed=0), bench.config.memory)
     model.set_experts_implementation("eager")
-    engine = build_engine(bench.config, bench.given.settings, model, Layout.BY_LAYER, Watch())
+    engine = build_engine(bench.config, bench.given.settings, model, Layout.BY_LAYER, UpdateMonitor())
     return [bench.row(name, *bench.timed(bench.bare(engine), bench.steps))]
 
 
@@ -302,7 +302,7 @@ def hugging_face(name: str, bench: Bench) -> list[dict[str, Any]]:
                     for row in some:
                         yield {"input_ids": row[:-1], "labels": row[:-1]}
 
-    class Watch(TrainerCallback):  # type: ignore[misc]
+    class UpdateMonitor(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, *_: Any, **__: Any) -> None:
             _wait(bench.device)
             seconds.append(-time.perf_counter())
@@ -331,7 +331,7 @@ def hugging_face(name: str, bench: Bench) -> list[dict[str, Any]]:
         model=build_model(bench.given.shape, seed=0),
         args=arguments,
         train_dataset=Rows(),
-        callbacks=[Watch()],
+        callbacks=[UpdateMonitor()],
     )
     trainer.train()
     if not cpu and type(trainer.model_wrapped).__name__ != "DeepSpeedEngine":

@@ -11,7 +11,7 @@ from ciuic_hook.shared import process_role, sources
 from ciuic_hook.shared.imports import after_import
 from ciuic_hook.shared.log import attempt, note
 from ciuic_hook.shared.proc import RESOURCE_TRACKER, read_file
-from ciuic_hook.shared.process_role import _origin
+from ciuic_hook.shared.process_role import origin
 from ciuic_hook.this_process import current, is_child, register, registration
 from ciuic_hook.warm import process as warm_process
 
@@ -59,7 +59,7 @@ _PROCESSES = {
 
 def start() -> None:
     """Called by `sitecustomize`."""
-    if _origin.pid or not process_role.directory() or process_role.is_ciuic():
+    if origin.pid or not process_role.directory() or process_role.is_ciuic():
         return
     if RESOURCE_TRACKER in read_file("self", "cmdline"):  # it must outlive a kill of its owner's group
         attempt("releasing shared memory", os.setpgid, 0, 0)
@@ -75,7 +75,7 @@ def start() -> None:
     _await_frameworks()
     if this_process.unreported:
         return
-    _origin.pid, _origin.spawned = os.getpid(), process_role.is_multiprocessing_child()
+    origin.pid, origin.spawned = os.getpid(), process_role.is_multiprocessing_child()
     this_process.environment.update(os.environ)
     _watch_children()
     _watch_exceptions()
@@ -87,7 +87,7 @@ def start() -> None:
         attempt(
             "saving on preemption", lambda: after_import("signal", _load("runtime.preemption").instrument)
         )
-    if _origin.spawned or process_role.is_launcher(_origin.pid):
+    if origin.spawned or process_role.is_launcher(origin.pid):
         return
     if process_role.started_by_launcher() or process_role.started_by_srun():
         register()
@@ -111,11 +111,11 @@ def _parked() -> None:
 
 def _moved(restarted: bool) -> None:
     """The program goes on in a fork. `restarted`: in a new generation."""
-    _origin.pid = os.getpid()
+    origin.pid = os.getpid()
     if registration() is not None:
-        from ciuic_hook.runtime.rank import _after_fork
+        from ciuic_hook.runtime.rank import after_fork
 
-        _after_fork()
+        after_fork()
         register()
     if not restarted:
         attempt("reporting the parking", lambda: _load("resume.run_context").report_parking(over=False))
@@ -141,7 +141,7 @@ def page_for_program() -> str | None:
 
     Empty in a helper of a rank; None if the hook is not active.
     """
-    if not _origin.pid:
+    if not origin.pid:
         return None
     rank = register(source=_load("shared.record").Source.PROGRAM)
     if rank is not None:
@@ -191,7 +191,7 @@ def _shorten_exit() -> None:
 def _report(error: BaseException) -> None:
     """A rank may fail before anything has shown that it is one. A script's helper command may fail harmlessly."""
     rank = current()
-    if rank is None and not is_child() and not process_role.is_launcher(_origin.pid) and _is_only_process():
+    if rank is None and not is_child() and not process_role.is_launcher(origin.pid) and _is_only_process():
         rank = register()
     if rank is not None:
         _load("runtime.exits").report_exception(rank, error)

@@ -6,7 +6,7 @@ import os
 import sys
 
 from ciuic_hook.shared.log import attempt
-from ciuic_hook.shared.process_role import _origin
+from ciuic_hook.shared.process_role import origin
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def aside(work: Callable[[], None]) -> None:
 
 def is_child() -> bool:
     """Whether this process was forked, or started by `multiprocessing`."""
-    return _origin.is_child()
+    return origin.is_child()
 
 
 def changed(variable: str) -> bool:

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from ciuic.agent.workers.activity import Effort
+from ciuic.agent.workers.activity import ActivityMeter
 from ciuic.agent.workers.oom import MemoryWatch
 from ciuic.formats.protocol.exits import KERNEL_OOM
 from tests.waiting import freeze, wait_for
@@ -24,21 +24,21 @@ WRITE = "import os\nfile = open(os.devnull, 'wb')\nwhile True:\n    file.write(b
 def test_sleeping_spinning_and_writing_are_told_apart(program, busy, quiet):
     process = subprocess.Popen([sys.executable, "-c", program])
     try:
-        effort, began = Effort(), time.monotonic()
+        effort, began = ActivityMeter(), time.monotonic()
 
         def told():
-            seen = effort.look(process.pid, 7, time.monotonic())
+            seen = effort.poll(process.pid, 7, time.monotonic())
             long_enough = time.monotonic() - began > 2.5
             wanted = seen.busy is not None and (seen.busy > 0.02) == busy and (seen.quiet_s > 1.0) == quiet
             return long_enough and wanted
 
         wait_for(told, 30, "the difference")
-        fresh = effort.look(process.pid, 8, time.monotonic())
+        fresh = effort.poll(process.pid, 8, time.monotonic())
         assert (fresh.busy, fresh.quiet_s) == (None, 0.0)
     finally:
         process.kill()
         process.wait()
-    assert effort.look(process.pid, 8, time.monotonic()).os_state == ""
+    assert effort.poll(process.pid, 8, time.monotonic()).os_state == ""
 
 
 def test_only_a_kill_of_this_moment_counts(tmp_path):

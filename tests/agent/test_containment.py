@@ -30,7 +30,7 @@ if "ciuic.agent" in sys.orig_argv:
 FAULTS = {
     "diagnostics._collector_client:Child": "evidence",
     "diagnostics.gpu_monitor_client:GpuMonitor._read": "GPU monitor",
-    "workers.activity:Effort.look": "activity",
+    "workers.activity:ActivityMeter.poll": "activity",
     "workers.worker:Watched.spent": "phase times",
     "workers.oom:MemoryWatch._kills": "out-of-memory counter",
     "_custom.ranks.loss_curve:LossCurve.note": "loss curve",

@@ -22,7 +22,7 @@ from ciuic.agent.decide import (
 )
 from ciuic.formats.layout import by_number
 from ciuic.formats.protocol.control import Control, Go
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import Message
 from ciuic.states import AgentPhase, ControlPhase
 
@@ -47,7 +47,7 @@ def at(stage=Stage.STARTED, **changes):
 
 
 def peer(node="1", *, ready_for=0, port=7, done=None, generation=1):
-    return Beat(
+    return Heartbeat(
         node=node,
         attempt=1,
         generation=generation,
@@ -205,7 +205,7 @@ def test_nodes_sort_by_number():
 
 def test_an_agent_that_started_nothing_follows_the_first():
     def action(code, generation=1, **changes):
-        first = Beat(
+        first = Heartbeat(
             node="0", attempt=1, generation=generation, sequence=1, phase=AgentPhase.LEAVING, done_code=code
         )
         return decide(at(node="1", index=1, follows=True, peers={"0": first}, **{"alive": 0, **changes}))

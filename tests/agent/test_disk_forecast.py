@@ -11,11 +11,11 @@ from ciuic.agent.workers import disk
 from ciuic.agent.workers.disk import DiskWatch, Plan, forecast
 from ciuic.config import RunConfig
 from ciuic.formats.layout import RunDir
-from ciuic.formats.protocol.heartbeat import WorkerBeat
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import Phase
 from ciuic_hook.shared.saves import space
-from ciuic_hook.shared.saves.ledger import PATTERN, Entry, Kind, write_entry
+from ciuic_hook.shared.saves.ledger import PATTERN, Kind, LedgerEntry, write_entry
 from ciuic_hook.shared.saves.protection import Protection, stamps
 from tests.waiting import wait_for
 
@@ -66,13 +66,13 @@ class Script:
             "files": stamps(str(self.folder), [str(path)]),
         }
         source = {} if training == PATTERN else {space.PLAN: plan}
-        entry = Entry(kind, 1, 1, training=training, step=step, source=source, **place, **facts)
+        entry = LedgerEntry(kind, 1, 1, training=training, step=step, source=source, **place, **facts)
         write_entry(str(self.run.saves), entry)
         return entry
 
     def measure(self, step, phase=Phase.FORWARD, total=45, times=2):
-        worker = WorkerBeat(rank=0, local_rank=0, pid=1, step=step, phase=phase)
-        self.watch.seen = ((1, 1), Report(workers=(worker,), training=Training(total=total)))
+        worker = WorkerHeartbeat(rank=0, local_rank=0, pid=1, step=step, phase=phase)
+        self.watch.seen = ((1, 1), Report(workers=(worker,), training=TrainingStatus(total=total)))
         for _ in range(times):
             self.watch.measure()
         return self.watch.facts

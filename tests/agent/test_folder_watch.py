@@ -5,7 +5,7 @@ import pytest
 from ciuic.agent.workers import shared_folder
 from ciuic.agent.workers.shared_folder import MARKERS, FolderWatch, folder_of
 from ciuic.formats.layout import RunDir
-from ciuic_hook.shared.saves.ledger import Entry, Kind, write_entry
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, write_entry
 
 pytestmark = pytest.mark.quick
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.quick
 @pytest.fixture
 def watch(tmp_path, monkeypatch):
     """Makes a run's watch. There is no common shared memory, as between hosts."""
-    monkeypatch.setattr(shared_folder, "_make_user_directory", lambda: tmp_path / "missing")
+    monkeypatch.setattr(shared_folder, "make_user_directory", lambda: tmp_path / "missing")
 
     def make(name, folder="out"):
         run = RunDir(path=tmp_path / "runs" / name)
@@ -28,7 +28,7 @@ def watch(tmp_path, monkeypatch):
 
 
 def entry(kind, **facts):
-    return Entry(kind, 1, 1, **facts)
+    return LedgerEntry(kind, 1, 1, **facts)
 
 
 def named(*watches, turns=3):

@@ -12,7 +12,7 @@ from ciuic.config import parse
 from ciuic.formats.checkpoints.pattern import CheckpointPattern
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import Claim, claim_attempt
-from ciuic_hook.shared.saves.ledger import Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, of_kind
 from tests.waiting import wait_for
 
 
@@ -88,7 +88,7 @@ def test_places_outside_the_working_directory(jobs: Jobs) -> None:
     jobs.start(48211)
     jobs.write(*(f"../{name}/48211/x" for name in ("shell", "python", "known", "unknown")))
     (jobs.work / "train.py").write_text(f'out = os.path.join("{top}/python", job)')
-    Ledger(jobs.run).add(Entry(Kind.SAVED, 1, 1, path=f"{top}/known/48211/x"))
+    Ledger(jobs.run).add(LedgerEntry(Kind.SAVED, 1, 1, path=f"{top}/known/48211/x"))
     assert jobs.start(48212, f'BASE={top}/shell\ntrain.py --out "${{BASE}}/$SLURM_JOB_ID"')
     assert set(jobs.links) == {f"../{name}/48212" for name in ("shell", "python", "known")}
 
@@ -98,7 +98,7 @@ def test_above_a_checkpoint_only_its_own_path_is_linked(jobs: Jobs, first: int) 
     jobs.start(first)
     saved = f"../store/a{first}b/model.pt"
     jobs.write(saved, f"../store/other-{first}/x", f"../pymp-gpc{first}ib/x", f"../{first}/x")
-    Ledger(jobs.run).add(Entry(Kind.SAVED, 1, 1, path=str((jobs.work / saved).resolve())))
+    Ledger(jobs.run).add(LedgerEntry(Kind.SAVED, 1, 1, path=str((jobs.work / saved).resolve())))
     assert jobs.start(first + 1, "train --job $SLURM_JOB_ID")
     assert set(jobs.links) == {f"../store/a{first + 1}b"}
 
@@ -171,6 +171,6 @@ def test_a_pattern_finds_each_checkpoint_once(jobs: Jobs) -> None:
 def test_a_job_that_never_started_its_command_is_no_restart(jobs: Jobs) -> None:
     jobs.start(1)
     for at in ((1, 1), (1, 2), (2, 1), (3, 1)):
-        Ledger(jobs.run).add(Entry(Kind.RESTART, *at))
+        Ledger(jobs.run).add(LedgerEntry(Kind.RESTART, *at))
     assert restart_variables(jobs.run, (1, 1)) == {}
     assert restart_variables(jobs.run, (3, 1)) == {"SLURM_RESTART_COUNT": "2"}

@@ -10,10 +10,10 @@ import pytest
 from ciuic.agent.containment import report_failures
 from ciuic.agent.heartbeat import Report, Reporter, first_beat
 from ciuic.agent.runtime import memory
-from ciuic.agent.snapshots.sizing import Limit, Source, _enforced_limits
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.agent.snapshots.sizing import Limit, Source, enforced_limits
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.formats.protocol.memory import MEMORY
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.formats.snapshots.report import SNAPSHOTS, SnapshotReport
 from tests.supervisor.core.world import small_config
 
@@ -31,7 +31,7 @@ class Node:
         self.heartbeat = Reporter(path=Path(), period_s=1, beat=first_beat("a", 1, 1, "host"))
         self.trend = memory.MemoryTrend(small_config(job={"time_limit_min": 10**4}), self.heartbeat, 0)
         self.limits = []
-        self.monkeypatch.setattr(memory, "_enforced_limits", lambda: self.limits)
+        self.monkeypatch.setattr(memory, "enforced_limits", lambda: self.limits)
 
     def run(self, used, seconds, *, step=None, held=lambda _: 0, total=10**8, generation=1, since=0):
         """Second → its report."""
@@ -40,8 +40,8 @@ class Node:
             left = round((LIMIT - used(at) - held(at)) * GB)
             self.limits = [Limit(source=Source.JOB, total=LIMIT * GB, left=left)]
             self.heartbeat.health(SNAPSHOTS, SnapshotReport(held_bytes=held(at) * GB).encode())
-            worker = WorkerBeat(rank=0, local_rank=0, pid=1, step=step(at))
-            report = Report(workers=(worker,), training=Training(step=step(at), total=total))
+            worker = WorkerHeartbeat(rank=0, local_rank=0, pid=1, step=step(at))
+            report = Report(workers=(worker,), training=TrainingStatus(step=step(at), total=total))
             self.trend.observe(report, generation, at)
             reports[at] = self.heartbeat.beat.health.get(MEMORY, {})
         report_failures(pytest.fail)
@@ -176,6 +176,6 @@ def test_page_cache_is_not_counted(tmp_path):
         for name, text in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(f"{text}\n")
-        return [limit.left for limit in _enforced_limits(tmp_path)]
+        return [limit.left for limit in enforced_limits(tmp_path)]
 
     assert left(0) == left(7000) == [7000]

@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.agent.peers import PATIENCE_S, PeerView
 from ciuic.formats.layout import RunDir
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, encode
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, encode
 from ciuic.formats.protocol.peers import BATCH, SummaryFiles
 from ciuic.states import AgentPhase
 from ciuic.system import files
@@ -29,8 +29,10 @@ class Job:
     def beat(self, step=1, **facts):
         self.sequence += 1
         for node, view in self.views.items():
-            worker = WorkerBeat(rank=0, local_rank=0, pid=7, step=step)
-            beat = Beat(node=node, attempt=1, generation=1, sequence=self.sequence, phase=AgentPhase.READY)
+            worker = WorkerHeartbeat(rank=0, local_rank=0, pid=7, step=step)
+            beat = Heartbeat(
+                node=node, attempt=1, generation=1, sequence=self.sequence, phase=AgentPhase.READY
+            )
             beat = replace(beat, workers=(worker,), **facts)
             self.place.beat(node).write_bytes(encode(beat))
             view.announce(beat)

@@ -13,7 +13,7 @@ from ciuic.agent.command.ranks.output_progress import OutputProgress
 from ciuic.agent.command.ranks.save_plan import UNPROMISED_S, Saver, plan_save
 from ciuic.agent.command.ranks.transcript import Blame, Transcript
 from ciuic.agent.workers.worker import new_worker
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, decode, encode
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, decode, encode
 from ciuic.states import AgentPhase, Phase, Source
 from ciuic.system.process_tree import Process
 
@@ -161,14 +161,16 @@ def test_after_a_framework_a_bar_counts_only_for_another_training(tmp_path, sour
 
 def test_32_stopped_ranks_fit_a_heartbeat():
     workers = tuple(
-        WorkerBeat(
+        WorkerHeartbeat(
             rank=10_000 + local, local_rank=local, pid=4_000_000, step=1_000_000, phase=Phase.OPTIMIZER, loss=1 / 3,
             tokens=10**13, idle_s=1234.567, os_state="T", source=Source.FRAMEWORK, stopped_s=1234.567,
             stopped_process="pt_data_worker (pid 4000001)",
         )
         for local in range(32)
     )  # fmt: skip
-    beat = Beat(node="n" * 40, attempt=1, generation=1, sequence=1, phase=AgentPhase.RUNNING, workers=workers)
+    beat = Heartbeat(
+        node="n" * 40, attempt=1, generation=1, sequence=1, phase=AgentPhase.RUNNING, workers=workers
+    )
     assert [worker.stopped_s for worker in decode(encode(beat)).workers] == [
         pytest.approx(1234.567, abs=1)
     ] * 32

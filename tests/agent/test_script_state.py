@@ -16,7 +16,7 @@ from ciuic.agent.command.ranks.state import (
     WorkerExited,
     transition,
 )
-from ciuic.agent.workers.workload import Outlook
+from ciuic.agent.workers.workload import ProgramStatus
 from ciuic.states import ExitCode
 
 pytestmark = pytest.mark.quick
@@ -163,13 +163,13 @@ def test_the_code_after_a_save(events, unlisted, code):
 @pytest.mark.parametrize(
     ("events", "follows", "expected"),
     [
-        ([], False, Outlook(alive=1)),
-        ([], True, Outlook(alive=2, follows=True)),
-        ([Event.SAVE_BEGUN], True, Outlook(alive=1)),
-        ([CRASH], True, Outlook(alive=3, codes=(FAILED,))),
-        ([Ended(code=FINISHED)], False, Outlook(codes=(FINISHED,))),
-        ([Ended(code=SAVED)], False, Outlook(codes=(SAVED,))),
-        ([Ended(code=UNSAVED)], False, Outlook(codes=(SAVED,))),
+        ([], False, ProgramStatus(alive=1)),
+        ([], True, ProgramStatus(alive=2, follows=True)),
+        ([Event.SAVE_BEGUN], True, ProgramStatus(alive=1)),
+        ([CRASH], True, ProgramStatus(alive=3, codes=(FAILED,))),
+        ([Ended(code=FINISHED)], False, ProgramStatus(codes=(FINISHED,))),
+        ([Ended(code=SAVED)], False, ProgramStatus(codes=(SAVED,))),
+        ([Ended(code=UNSAVED)], False, ProgramStatus(codes=(SAVED,))),
     ],
 )
 def test_the_outlook(events, follows, expected):

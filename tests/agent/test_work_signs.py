@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ciuic.agent.workers.activity import Effort
+from ciuic.agent.workers.activity import ActivityMeter
 from tests.waiting import freeze, wait_for
 
 READY = "print(flush=True)\n"
@@ -37,18 +37,18 @@ def program(source: str, directory) -> Iterator[int]:
 @pytest.mark.parametrize("kind", WORK)
 def test_work_is_seen_though_the_process_itself_uses_no_cpu(kind: str, tmp_path) -> None:
     with program(WORK[kind], tmp_path) as pid:
-        effort = Effort()
-        effort.look(pid, 1, time.monotonic() - 2.0)
-        wait_for(lambda: effort.look(pid, 1, time.monotonic()).inactive_s == 0, what="a sign of work")
+        effort = ActivityMeter()
+        effort.poll(pid, 1, time.monotonic() - 2.0)
+        wait_for(lambda: effort.poll(pid, 1, time.monotonic()).inactive_s == 0, what="a sign of work")
 
 
 def test_a_sleeping_process_shows_none_and_a_stop_is_timed(tmp_path) -> None:
     with program(f"import time\n{READY}time.sleep(600)", tmp_path) as pid:
-        effort = Effort()
-        wait_for(lambda: Effort().look(pid, 1, 0.0).os_state == "S", what="the sleep")
-        assert [effort.look(pid, 1, now).inactive_s for now in (0.0, 9.0, 10.0)] == [None, None, 10.0]
+        effort = ActivityMeter()
+        wait_for(lambda: ActivityMeter().poll(pid, 1, 0.0).os_state == "S", what="the sleep")
+        assert [effort.poll(pid, 1, now).inactive_s for now in (0.0, 9.0, 10.0)] == [None, None, 10.0]
         freeze(pid)
-        wait_for(lambda: effort.look(pid, 1, 20.0).os_state == "T", what="the stop")
-        assert effort.look(pid, 1, 23.0).stopped_s == 3.0
+        wait_for(lambda: effort.poll(pid, 1, 20.0).os_state == "T", what="the stop")
+        assert effort.poll(pid, 1, 23.0).stopped_s == 3.0
         os.kill(pid, signal.SIGCONT)
-        wait_for(lambda: effort.look(pid, 1, 24.0).stopped_s is None, what="the end of the stop")
+        wait_for(lambda: effort.poll(pid, 1, 24.0).stopped_s is None, what="the end of the stop")

@@ -31,7 +31,7 @@ def test_the_time_of_a_step_is_the_mean_of_the_recent_ones(worker, monkeypatch) 
         worker.page.mark(step=number - 1, phase=Phase.FORWARD)
         clock[0] += int(forward_s * 1e9)
         worker.page.mark(step=number, phase=Phase.DATA)
-        worker.look(clock[0] / 1e9)
+        worker.poll(clock[0] / 1e9)
 
     step(1, 5.0)
     assert worker.spent() == ({}, "")  # the first step of a generation is not usual
@@ -54,9 +54,9 @@ def test_a_missing_program_is_named_as_it_was_written():
 
 
 def test_the_first_step_is_reported_at_once_and_later_ones_are_not(worker) -> None:
-    worker.look(0.0)
+    worker.poll(0.0)
     news = []
     for step in (1, 2, 3):
         worker.page.mark(step=step, phase=Phase.DATA)
-        news.append(worker.look(float(step)))
+        news.append(worker.poll(float(step)))
     assert news == [True, False, False]

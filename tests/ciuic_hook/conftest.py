@@ -12,7 +12,7 @@ import pytest
 
 from ciuic.agent.command.progress_module import install_hook, with_hook
 from ciuic_hook.shared.record import read_records
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 from tests.cleanup import processes_with
 from tests.waiting import wait_for
 
@@ -79,7 +79,7 @@ class HookedJob:
         return read_records(str(self.ranks), "n")
 
     def page(self, record):
-        with contextlib.closing(WorkerPage(Path(record.page))) as page:
+        with contextlib.closing(ProgressRecord(Path(record.page))) as page:
             return page.read()
 
     def end(self):

@@ -22,7 +22,7 @@ from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.protocol.control import read_control
-from ciuic.formats.protocol.heartbeat import Beat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, read_beat
 from ciuic.formats.protocol.metrics import merged
 from ciuic.slurm.scheduler import squeue
 from ciuic.slurm.scheduler.job_states import Row
@@ -278,7 +278,7 @@ class Field:
 
     def job_state(self, run: RunDir, attempt: int) -> JobState:
         job = Job(run=run, attempt=attempt, job_id=job_id(run, attempt))
-        return SlurmQueue().look([job])[job.key].state
+        return SlurmQueue().poll([job])[job.key].state
 
     def story(self, run: RunDir) -> str:
         told = "\n".join(f"{event.seq} {str(event.body)[:260]}" for event in events(run)[-14:])
@@ -332,7 +332,7 @@ def job_id(run: RunDir, attempt: int = 0) -> str:
     return next(item.job_id for item in reversed(attempts) if not attempt or item.number == attempt)
 
 
-def beats(run: RunDir) -> list[Beat]:
+def beats(run: RunDir) -> list[Heartbeat]:
     """The beats of the newest generation."""
     control = read_control(run)
     if control is None:

@@ -43,7 +43,7 @@ def place(accounted: Cluster, tmp_path: Path) -> Iterator[Field]:
 
 def seen(run: RunDir) -> JobSeen:
     job = Job(run=run, attempt=1, job_id=job_id(run, 1))
-    return SlurmQueue().look([job])[job.key]
+    return SlurmQueue().poll([job])[job.key]
 
 
 def until_forgotten(place: Field, run: RunDir) -> None:

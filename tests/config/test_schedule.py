@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciuic.config import RunConfig
-from ciuic.config.schedule import Course, Pace, annealed_at, course_of, pace_after, sampled
+from ciuic.config.schedule import LrSchedule, Pace, annealed_at, course_of, pace_after, sampled
 from ciuic.config.sections.schedule import Schedule
 
 PEAK, LAYERS, WARMUP, END = 2.0, 4, 400, 2000
 
 
-def course(**keys) -> Course:
+def course(**keys) -> LrSchedule:
     schedule = Schedule(**{"unit": "tokens", "warmup": WARMUP, "length": END, **keys})
-    return Course(schedule=schedule, peak=PEAK, layers=LAYERS, warmup=WARMUP, end=END)
+    return LrSchedule(schedule=schedule, peak=PEAK, layers=LAYERS, warmup=WARMUP, end=END)
 
 
 def test_the_embedding_and_layer_0_start_at_once_and_the_last_layer_comes_last() -> None:
@@ -68,12 +68,12 @@ def test_past_its_end_the_rate_stays_at_the_floor(kind: str) -> None:
 
 
 def test_a_warm_up_as_long_as_the_run() -> None:
-    found = Course(schedule=Schedule(layerwise=False), peak=PEAK, layers=2, warmup=100, end=100)
+    found = LrSchedule(schedule=Schedule(layerwise=False), peak=PEAK, layers=2, warmup=100, end=100)
     assert [found.rate(0, at) for at in (50, 100)] == [PEAK / 2, PEAK]
 
 
 def test_steps_are_tokens_per_step() -> None:
-    def made(**schedule) -> Course:
+    def made(**schedule) -> LrSchedule:
         batch = {"global_batch_size": 8, "sequence_length": 32}
         value = {"run": {"steps": 50}, "batch": batch, "schedule": schedule, "optimizer": {"lr": 1.0}}
         return course_of(RunConfig.model_validate(value))
@@ -99,7 +99,7 @@ ADAPTIVE = {"kind": "cosine", "adaptive_from": 0.5, "adaptive_slowest": 0.5, "ad
 LOSSES = st.lists(st.floats(0.01, 20), min_size=30, max_size=120)
 
 
-def walked(found: Course, losses: list[float], pace: Pace | None = None, first: int = 0) -> list[tuple]:
+def walked(found: LrSchedule, losses: list[float], pace: Pace | None = None, first: int = 0) -> list[tuple]:
     """(tokens, annealed, rates, pace after) of each step of a run with these losses."""
     rows, pace = [], pace or Pace()
     per_step = -(-found.end // len(losses))

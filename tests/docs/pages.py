@@ -6,7 +6,7 @@ from pathlib import Path
 
 import typer
 
-from ciuic import application
+from ciuic.cli.main import application
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/en/**/*.md"))]

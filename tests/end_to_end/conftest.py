@@ -13,8 +13,8 @@ import pytest
 from ciuic.agent.workers.progress_records import page_directory
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import read_control
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, read_beat
-from ciuic_progress import WorkerPage
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, read_beat
+from ciuic_progress import ProgressRecord
 from tests.end_to_end.small import SMALL, injected
 from tests.waiting import wait_for
 
@@ -22,7 +22,7 @@ CIUIC = (sys.executable, "-P", "-m", "ciuic")
 RECIPE = Path(__file__).resolve().parents[2] / "configs" / "tiny-local.toml"
 
 
-def beats(run: RunDir) -> list[Beat]:
+def beats(run: RunDir) -> list[Heartbeat]:
     control = read_control(run)
     if control is None:
         return []
@@ -30,7 +30,7 @@ def beats(run: RunDir) -> list[Beat]:
     return [beat for beat in found if beat and (beat.attempt, beat.generation) == control.at]
 
 
-def worker(run: RunDir, rank: int) -> WorkerBeat | None:
+def worker(run: RunDir, rank: int) -> WorkerHeartbeat | None:
     """The rank of the newest generation; None before it lives or after it died.
 
     Step and phase are its page's: between two beats a fast machine does several steps.
@@ -41,7 +41,7 @@ def worker(run: RunDir, rank: int) -> WorkerBeat | None:
                 pages = page_directory(run, beat.attempt, beat.generation)
                 with (
                     suppress(FileNotFoundError),
-                    closing(WorkerPage(pages / f"{beat.node}-{item.local_rank}")) as page,
+                    closing(ProgressRecord(pages / f"{beat.node}-{item.local_rank}")) as page,
                 ):
                     now = page.read()
                     return replace(item, step=now.step, phase=now.phase)
@@ -49,9 +49,9 @@ def worker(run: RunDir, rank: int) -> WorkerBeat | None:
 
 
 def wait_for_worker(
-    run: RunDir, rank: int, condition: Callable[[WorkerBeat], bool], seconds: float = 90
-) -> WorkerBeat:
-    def look() -> WorkerBeat | None:
+    run: RunDir, rank: int, condition: Callable[[WorkerHeartbeat], bool], seconds: float = 90
+) -> WorkerHeartbeat:
+    def look() -> WorkerHeartbeat | None:
         found = worker(run, rank)
         return found if found and condition(found) else None
 
@@ -59,8 +59,8 @@ def wait_for_worker(
 
 
 def hit(
-    run: RunDir, rank: int, condition: Callable[[WorkerBeat], bool], number: int = signal.SIGKILL
-) -> WorkerBeat:
+    run: RunDir, rank: int, condition: Callable[[WorkerHeartbeat], bool], number: int = signal.SIGKILL
+) -> WorkerHeartbeat:
     """Signal a rank once the condition holds."""
     found = wait_for_worker(run, rank, condition)
     os.kill(found.pid, number)

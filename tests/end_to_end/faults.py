@@ -13,11 +13,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import ciuic.trainer.preload  # noqa: F401
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 KIND, STEP, WHERE, FILE = os.environ["FAULT"].split(" ", 3)
 MEMORY = Path(FILE)
-plain_mark, step = WorkerPage.mark, 0
+plain_mark, step = ProgressRecord.mark, 0
 
 
 def mark(self, **progress):
@@ -111,5 +111,5 @@ def after_update(optimizer, *_):
 
 
 register_optimizer_step_post_hook(after_update)
-WorkerPage.mark = mark
+ProgressRecord.mark = mark
 torch.nn.modules.module.register_module_forward_hook(hook)

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic.formats.checkpoints.manifest import NAME, directories, examine
 from ciuic.formats.journal.events import GenerationResumed, Judged, Recovered
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import ExitCode, Phase
 from tests.end_to_end.baseline import undisturbed_losses
 from tests.end_to_end.conftest import hit, wait_for_worker
@@ -40,10 +40,10 @@ def generation_of(run) -> int:
     return int(resumes[-1].stem.removeprefix("resume-g")) if resumes else 0
 
 
-def after_generation(run, number: int, phase: Phase | None = None) -> WorkerBeat:
+def after_generation(run, number: int, phase: Phase | None = None) -> WorkerHeartbeat:
     """A worker of a later generation than this."""
 
-    def ready(found: WorkerBeat) -> bool:
+    def ready(found: WorkerHeartbeat) -> bool:
         return generation_of(run) > number and (phase is None or found.phase is phase)
 
     return wait_for_worker(run.directory, 1, ready)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ciuic.agent.workers.progress_records import page_directory
-from ciuic_progress import Phase, WorkerPage
+from ciuic_progress import Phase, ProgressRecord
 
 PYTHON = (sys.executable,)
 TORCHRUN = (*PYTHON, "-m", "torch.distributed.run")
@@ -52,7 +52,7 @@ class Job:
     def _ordered(self):
         count = 0
         for path in page_directory(self.run.directory, 1, 1).glob("*.times"):
-            with closing(WorkerPage(path.with_suffix(""))) as page:
+            with closing(ProgressRecord(path.with_suffix(""))) as page:
                 count += bool(page.orders()[1].get("profile"))
         return count
 

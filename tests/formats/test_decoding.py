@@ -7,7 +7,7 @@ import pytest
 
 from ciuic.formats.decoding import from_json, read_record
 from ciuic.formats.protocol.control import Claim
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.messages import Message, code_of, with_codes
 from ciuic.replicas.report import Report
 from ciuic.replicas.store import Trouble
@@ -34,7 +34,7 @@ def test_a_record_of_another_release_is_read_with_its_message(tmp_path):
     [("save", Phase.SAVE), (9, Phase.SAVE), ("later", Phase.UNKNOWN), (99, Phase.UNKNOWN)],
 )
 def test_phases_sources_and_nan(written, phase):
-    worker = from_json(WorkerBeat, {**WORKER, "phase": written, "source": "later", "loss": None})
+    worker = from_json(WorkerHeartbeat, {**WORKER, "phase": written, "source": "later", "loss": None})
     assert (worker.phase, worker.source) == (phase, Source.PROCESS)
     assert math.isnan(worker.loss)
 
@@ -49,7 +49,7 @@ def test_an_error_names_the_place_and_quotes_nothing():
         from_json(Claim, {"job_id": "1", "restart": "hunter2"}, "claim")
     assert "hunter2" not in str(caught.value)
     with pytest.raises(ValueError, match=r"^WorkerBeat: "):
-        from_json(WorkerBeat, {**WORKER, "loss": []})
+        from_json(WorkerHeartbeat, {**WORKER, "loss": []})
 
 
 def test_children_that_only_write_records_do_not_import_pydantic():

@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 import ciuic
-from ciuic.supervisor.service.reconcile import Supervision
+from ciuic.supervisor.service.reconcile import RunReconciler
 
 
 def count_into(folder: Path) -> None:
-    plain_tick = Supervision.tick
+    plain_tick = RunReconciler.tick
 
     def tick(self):
         plain_tick(self)
@@ -19,7 +19,7 @@ def count_into(folder: Path) -> None:
             with (folder / self.run.run_id).open("a") as file:
                 file.write(".")
 
-    Supervision.tick = tick
+    RunReconciler.tick = tick
 
 
 if __name__ == "__main__":

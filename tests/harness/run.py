@@ -90,7 +90,7 @@ class Run:
         queue = LocalQueue()
         for job in (Job(run=self.directory, attempt=number) for number in self._attempts()):
             wait_for(
-                lambda job=job: queue.cancel(job, force=True) and not queue.look([job])[job.key].state.alive,
+                lambda job=job: queue.cancel(job, force=True) and not queue.poll([job])[job.key].state.alive,
                 what="the end of the job",
             )
 

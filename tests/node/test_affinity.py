@@ -69,12 +69,12 @@ def test_nothing_is_bound_without_gpus_or_when_told_not_to():
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one CPU leaves no choice")
 def test_a_worker_starts_there(tmp_path):
     """The child of the starter, as an agent orders it."""
-    from ciuic.agent.workers.fork_client import WarmProcess
+    from ciuic.agent.workers.fork_client import ForkServerClient
     from tests.waiting import wait_for
 
     cpu, seen = max(os.sched_getaffinity(0)), tmp_path / "seen"
     code = f"import os; open({str(seen)!r}, 'w').write(str(os.sched_getaffinity(0)))"
-    warm = WarmProcess(os.environ, "")
+    warm = ForkServerClient(os.environ, "")
     events = []
 
     def heard(kind):

@@ -238,7 +238,7 @@ def test_an_outcome_that_cannot_be_had_holds_nothing_up(tmp_path, monkeypatch):
     one = Comparison(AttemptDir(path=tmp_path), config, me, os.environ, told.append)
     link = Link(interface="lo", address="127.0.0.1")
     one.call(["n1", "n2", "n3"], hold_port(link), link)
-    wait_for(lambda: one.look(time.monotonic(), link, ()) or one.over, 30, "the end")
+    wait_for(lambda: one.poll(time.monotonic(), link, ()) or one.over, 30, "the end")
     assert (one.unfit, dict(one.bad)) == ("", {})
     assert "no result: " in told[-1]
     assert "No module named no_such_module" in told[-1]

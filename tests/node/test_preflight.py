@@ -12,7 +12,7 @@ import pytest
 
 from ciuic.agent.identity import Identity
 from ciuic.agent.startup.preflight import LIMIT_S, Preflight
-from ciuic.agent.startup.preflight_child import _ours, look, probe_directory
+from ciuic.agent.startup.preflight_child import _ours, probe_directory, read_figures
 from ciuic.config import parse
 from ciuic.messages import Message
 from ciuic.node.memory_limit import memory_limit
@@ -137,7 +137,7 @@ def test_gpus_that_the_job_may_not_use_are_left_alone(tmp_path):
     assert [gpu["index"] for gpu in _ours(both, "0")] == [0]
     assert len(_ours(both, "-")) == 2
     if not Path("/dev/nvidia0").exists():
-        assert "NVML" in judge(look(tmp_path, "n1", 1, "-")).problems[0]
+        assert "NVML" in judge(read_figures(tmp_path, "n1", 1, "-")).problems[0]
 
 
 def agents(tmp_path, *, job=None, **node):
@@ -151,7 +151,7 @@ def agents(tmp_path, *, job=None, **node):
 def until_over(one):
     begun = time.monotonic()
     while not one.over:
-        one.look(time.monotonic())
+        one.poll(time.monotonic())
         assert time.monotonic() < begun + 60
         time.sleep(0.01)
 
@@ -185,10 +185,10 @@ def test_gpus_that_are_not_fit_keep_the_node_out_by_name(tmp_path, gpus):
 def test_checks_that_hang_are_an_answer_and_our_own_fault_is_none(tmp_path):
     one, _ = agents(tmp_path)
     one._command = [sys.executable, "-c", "import time; time.sleep(600)"]
-    one.look(0.0)
-    one.look(LIMIT_S - 1)
+    one.poll(0.0)
+    one.poll(LIMIT_S - 1)
     assert not one.over
-    one.look(LIMIT_S + 1)
+    one.poll(LIMIT_S + 1)
     assert one.over
     assert "did not end within 90 s" in one.unfit
     one, told = agents(tmp_path)

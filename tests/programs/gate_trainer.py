@@ -3,11 +3,11 @@
 import gate
 
 try:
-    from ciuic_progress import WorkerPage
+    from ciuic_progress import ProgressRecord
 except ImportError:  # release 0.1.0
-    from contract.page import WorkerPage
+    from contract.page import ProgressRecord
 
-plain_mark, plain_enter = WorkerPage.mark, WorkerPage.enter
+plain_mark, plain_enter = ProgressRecord.mark, ProgressRecord.enter
 
 
 def reach(page):
@@ -25,4 +25,4 @@ def enter(self, phase):
     reach(self)
 
 
-WorkerPage.mark, WorkerPage.enter = mark, enter
+ProgressRecord.mark, ProgressRecord.enter = mark, enter

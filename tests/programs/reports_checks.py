@@ -6,11 +6,11 @@ import sys
 
 import gate
 
-from ciuic_hook.resume.run_context import current_job
+from ciuic_hook.resume.run_context import current_context
 from ciuic_hook.shared.saves.ledger import Kind
 from ciuic_progress import Phase, page_from_environment
 
-job, page = current_job(), page_from_environment()
+job, page = current_context(), page_from_environment()
 plan, start = json.loads(sys.argv[1]).get(str(job.at[1]), {}), 0 if job.at == (1, 1) else 2
 
 

@@ -23,8 +23,8 @@ from ciuic.replicas.target import Kind, open_store
 from ciuic.supervisor.adapters.copiers import LastCopies
 from ciuic.supervisor.adapters.readers.saves import SavesReader
 from ciuic.supervisor.replication.copier import Clocks, Copier
-from ciuic_hook.shared.saves.ledger import Entry, doubt_entry, newest
 from ciuic_hook.shared.saves.ledger import Kind as Said
+from ciuic_hook.shared.saves.ledger import LedgerEntry, doubt_entry, newest
 from ciuic_hook.shared.saves.protection import Protection, stamps
 from tests.storage import CREDENTIALS, Fault
 
@@ -52,14 +52,14 @@ class Script:
         self.store = open_store(self.config, kind, self.run.run_id, CREDENTIALS)
         self.ledger, self.protection = Ledger(self.run), Protection(str(self.run.path))
 
-    def save(self, step: int, *, numbered: bool = True, nan: bool = False) -> Entry:
+    def save(self, step: int, *, numbered: bool = True, nan: bool = False) -> LedgerEntry:
         path = self.out / f"step{step}"
         path.mkdir(parents=True)
         (path / WEIGHTS).write_bytes(bytes([step]) * 70_000)
         (self.out / "latest").write_text(path.name)
         files = stamps(str(self.out), [str(path), str(self.out / "latest")])
         known = {"training": "deepspeed", "framework": "deepspeed", "folder": str(self.out), "files": files}
-        save = Entry(Said.SAVED, 1, 1, path=str(self.out), step=step if numbered else None, **known)
+        save = LedgerEntry(Said.SAVED, 1, 1, path=str(self.out), step=step if numbered else None, **known)
         self.protection.keep(save, link=True)
         if nan:
             self.ledger.add(doubt_entry(save))
@@ -84,7 +84,7 @@ class Script:
         saves.refresh()
         return saves.facts(at).lost.reason
 
-    def forge(self, save: Entry, shard: str = "", **changes) -> None:
+    def forge(self, save: LedgerEntry, shard: str = "", **changes) -> None:
         found = decode(self.store.manifest(copy_name(save)))
         facts = {**found.facts, "save": {**found.facts["save"], **changes}}
         shards = (replace(found.shards[0], path=shard),) if shard else found.shards

@@ -246,7 +246,7 @@ class Cluster:
     def silent(self) -> bool:
         return self.clock.now < self.silent_until
 
-    def look(self, jobs):
+    def poll(self, jobs):
         return {job.key: self._seen(job) for job in jobs}
 
     def _seen(self, job) -> JobSeen:
@@ -389,7 +389,7 @@ class Soak:
         clocks = Clocks(wall=self.clock.wall, monotonic=self.clock.monotonic)
         self.daemon = Daemon(self.root, self.leadership, Options(), self._say, clocks=clocks)
         self.queues = Queues(self.clock.monotonic, slurm=self.cluster)
-        self.daemon._world = replace(self.daemon._world, queues=self.queues)
+        self.daemon._services = replace(self.daemon._services, queues=self.queues)
         # A real restart returns the old process's memory. Here glibc would keep it in the old threads' arenas.
         gc.collect()
         ctypes.CDLL(None).malloc_trim(0)
@@ -408,7 +408,7 @@ class Soak:
         for supervision in self.daemon._runs.values():
             supervision.release()
         self.daemon._lanes.close()
-        self.daemon._world.watcher.close()
+        self.daemon._services.watcher.close()
         os.close(self.leadership._beat)
         self.leadership._lock.release()
 

@@ -16,7 +16,7 @@ import pytest
 from ciuic import config as configuration
 from ciuic.formats.checkpoints.resume import check_from
 from ciuic.formats.layout import RunDir
-from ciuic_progress import PageReading, WorkerPage
+from ciuic_progress import PageReading, ProgressRecord
 from tests.gpu.device import TRACE, Trace
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -81,7 +81,7 @@ class Generation:
 
     warm: Warm
     pids: list[int]
-    pages: list[WorkerPage]
+    pages: list[ProgressRecord]
     log: Path
 
     def signal(self, number: signal.Signals, ranks: list[int] | None = None) -> None:
@@ -122,7 +122,7 @@ class Bench:
         environments = []
         for rank in range(self.world_size):
             path = self.run.path / f"page-{self.generations}-{rank}"
-            pages.append(WorkerPage.create(path, rank=rank))
+            pages.append(ProgressRecord.create(path, rank=rank))
             environments.append(
                 {
                     "RANK": str(rank),

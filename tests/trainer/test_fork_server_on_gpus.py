@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from ciuic.agent.workers.fork_client import WarmProcess
+from ciuic.agent.workers.fork_client import ForkServerClient
 from tests.gpu.device import ENVIRONMENT
 from tests.nvml import Gpus
 from tests.trainer.conftest import Warm, gpu_benches
@@ -56,7 +56,7 @@ def test_the_driver_stays_closed_and_forks_get_their_threads(tmp_path, gpus, vis
         "OPENBLAS_NUM_THREADS": "1",
         "CALLS": str(calls),
     }
-    server, events = WarmProcess(environment, "cuda_build"), []
+    server, events = ForkServerClient(environment, "cuda_build"), []
     try:
         assert wait_for(server.events, 240) == [{"event": "ready", "why_not_warm": ""}]
         own = [line for line in calls.read_text().splitlines() if line.startswith(f"{server.pid} ")]

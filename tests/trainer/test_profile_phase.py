@@ -17,10 +17,10 @@ WATCH = """
 import json, os, ciuic.trainer.preload, ciuic.trainer.runtime.distributed as distributed
 from pathlib import Path
 from torch.profiler import profile
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 from tests.waiting import wait_for
 run, rank = Path(os.environ["CIUIC_RUN_DIR"]), int(os.environ["RANK"])
-pages, entered = [WorkerPage(run / f"page-1-{each}") for each in (0, 1)], [0]
+pages, entered = [ProgressRecord(run / f"page-1-{each}") for each in (0, 1)], [0]
 def counted(name):
     plain = getattr(distributed.Ranks, name)
     def call(self, *arguments):

@@ -94,7 +94,7 @@ def readable_job(run: RunDir, attempt: int) -> JobRecord | None:
     return None
 
 
-def _allocation_of(run: RunDir, attempt: int, job_id: str) -> str:
+def allocation_of(run: RunDir, attempt: int, job_id: str) -> str:
     """The user's allocation of which this attempt is a step; empty for a job of its own."""
     if "." in job_id:
         return job_id.partition(".")[0]

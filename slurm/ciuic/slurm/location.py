@@ -91,12 +91,12 @@ def job_paths(run: RunDir) -> list[RunDir]:
 
 def relatives(run: RunDir) -> list[RunDir]:
     """The other directories in its root that began as the same run: its copies, or its original."""
-    first = _of_first_event(run)
+    first = of_first_event(run)
     others = (RunDir(path=path) for path in sorted(run.path.parent.iterdir())) if first else ()
-    return [other for other in others if _of_first_event(other) == first and not _same_directory(other, run)]
+    return [other for other in others if of_first_event(other) == first and not _same_directory(other, run)]
 
 
-def _of_first_event(run: RunDir, key: str = "run") -> str:
+def of_first_event(run: RunDir, key: str = "run") -> str:
     """The run id, or another field, in the journal's first line; empty if that is unreadable."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError), run.journal.open("rb") as file:
         return str(json.loads(file.readline(4096))[key])
@@ -124,7 +124,7 @@ def _infer_record(run: RunDir) -> _Record:
     with contextlib.suppress(OSError, ValueError, IndexError):
         if job := read_job(run, attempt_numbers(run)[-1]):
             names.append(job.tag.split(":")[1])
-    names.append(_of_first_event(run))
+    names.append(of_first_event(run))
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         stored = Path(tomllib.loads(run.config.read_text(encoding="utf-8"))["run"]["root"])
         root = stored if stored.is_absolute() else root

@@ -8,7 +8,7 @@ from typing import assert_never
 
 from ciuic.formats.layout import by_number
 from ciuic.formats.protocol.control import Control, Go
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import Message
 from ciuic.states import ControlPhase, ExitCode
 
@@ -50,7 +50,7 @@ class Situation:
     stage: Stage
     control: Control | None = None
     go: Go | None = None
-    peers: Mapping[str, Beat] = field(default_factory=dict)
+    peers: Mapping[str, Heartbeat] = field(default_factory=dict)
     alive: int = 0
     codes: tuple[int, ...] = ()
     custom: bool = False

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ciuic.formats.protocol.gpu_health import GpuFault
-from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, HeartbeatFile, WorkerHeartbeat
 from ciuic.formats.protocol.non_finite import NonFinite
 from ciuic.formats.protocol.times import TIMES, Milestones
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import Message
 from ciuic.messages.compose import clip
 from ciuic.states import AgentPhase
@@ -29,14 +29,14 @@ _LEASE_S = (
 class Report:
     """The program's part of a heartbeat."""
 
-    workers: tuple[WorkerBeat, ...] = ()
+    workers: tuple[WorkerHeartbeat, ...] = ()
     launched: bool = False
     world_size: int = 0
     output_idle_s: float | None = None
     non_finite: NonFinite | None = None
     capabilities: tuple[str, ...] = ()
     parked: tuple[int, ...] = ()
-    training: Training | None = None
+    training: TrainingStatus | None = None
 
 
 @dataclass(kw_only=True)
@@ -45,14 +45,14 @@ class Reporter:
 
     path: Path
     period_s: float
-    beat: Beat
+    beat: Heartbeat
     changed: bool = True
     _written_at: float = float("-inf")
-    _file: BeatFile | None = None
+    _file: HeartbeatFile | None = None
     _refused: int = 0
     _milestones: Milestones = field(default_factory=Milestones)
     _notes: list[str] = field(default_factory=list)
-    _last: Beat | None = None  # in the file
+    _last: Heartbeat | None = None  # in the file
     _writing: threading.Lock = field(default_factory=threading.Lock)
 
     def say(
@@ -114,7 +114,7 @@ class Reporter:
         )
         self.write(report.workers, usual, now)
 
-    def write(self, workers: tuple[WorkerBeat, ...], usual: Mapping[str, float], now: float) -> None:
+    def write(self, workers: tuple[WorkerHeartbeat, ...], usual: Mapping[str, float], now: float) -> None:
         """Write the beat, due or not. A file system that refuses it must not end the training: it is tried again."""
         if self._milestones.generation != self.beat.generation:
             self._milestones = Milestones(generation=self.beat.generation)
@@ -130,7 +130,7 @@ class Reporter:
                 )
                 self._written_at = now
                 if self._file is None:
-                    self._file = BeatFile(self.path)
+                    self._file = HeartbeatFile(self.path)
                 self._file.write(self.beat)
         except OSError as error:
             self._refused += 1
@@ -156,13 +156,13 @@ class Reporter:
                     self._last = replace(self._last, sequence=self._last.sequence + 1)
                     self._file.write(self._last)
 
-    def _take(self, beat: Beat) -> None:
+    def _take(self, beat: Heartbeat) -> None:
         self.changed = self.changed or beat != self.beat
         self.beat = beat
 
 
-def first_beat(node: str, attempt: int, generation: int, host: str) -> Beat:
-    return Beat(
+def first_beat(node: str, attempt: int, generation: int, host: str) -> Heartbeat:
+    return Heartbeat(
         node=node,
         attempt=attempt,
         generation=generation,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ciuic.agent.peers import PATIENCE_S, PeerView
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import Control, Go, read_control, read_go
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.run_id import supervisor_root
 from ciuic.messages import Message
 from ciuic.system import files, nfs
@@ -58,7 +58,7 @@ class Inbox:
         self.control: Control | None = None
         self.go: Go | None = None
         self._view = PeerView(run.attempt(attempt), attempt, agents)
-        self.peers: dict[str, Beat] = self._view.beats
+        self.peers: dict[str, Heartbeat] = self._view.beats
         self.supervisor_moved_at = 0.0
         self._run, self._attempt, self._notify = run, attempt, tell
         shortest_s, longest_s = max(_SHORTEST_S, agents / _READS_PER_S), LOCAL_S if local else CLUSTER_S
@@ -96,7 +96,7 @@ class Inbox:
             self._supervisor_at = now
             self._try(lambda: self._read_supervisor(now))
 
-    def announce(self, beat: Beat, now: float, *, last: bool = False) -> None:
+    def announce(self, beat: Heartbeat, now: float, *, last: bool = False) -> None:
         """Publish this heartbeat in the peers' summary. For the `last` one, wait until it is there."""
         if self._view.announce(beat):
             self._summary.awaited_at = now

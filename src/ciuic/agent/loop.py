@@ -71,7 +71,7 @@ class Agent:
         generation = self._lifecycle.generation.number
         if suspended_s := self._timers.advance(now):
             self._reporter.notify(Message("agent.suspended", seconds=suspended_s))
-            self._program.workload.blink(now)  # that time must not count as a hang
+            self._program.workload.reset_after_suspension(now)  # that time must not count as a hang
         self._services.gpus.poll(now)
         self._program.poll(now, generation, self._inbox.peers)
         if self._lifecycle.exit_code is None:
@@ -101,7 +101,9 @@ class Agent:
             and self._program.awaits_verdict(now, situation.orders)
         ):
             action = Wait(done=action.code)
-        flushing = self._services.snapshots.holds(situation, action, self._lifecycle.rendezvous.link, now)
+        flushing = self._services.snapshots.delays_action(
+            situation, action, self._lifecycle.rendezvous.link, now
+        )
         return None if flushing else action
 
     def _situation(self, now: float) -> Situation:

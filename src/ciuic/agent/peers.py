@@ -3,7 +3,7 @@
 from collections import deque
 
 from ciuic.formats.layout import AttemptDir
-from ciuic.formats.protocol.heartbeat import Beat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, read_beat
 from ciuic.formats.protocol.peers import BATCH, Facts, SummaryFiles, beat_of, facts_of
 from ciuic.system import nfs
 
@@ -15,18 +15,18 @@ class PeerView:
     """`beats`: by node, this one included. `unpublished`: the summary lacks this node's newest facts."""
 
     def __init__(self, place: AttemptDir, attempt: int, agents: int) -> None:
-        self.beats: dict[str, Beat] = {}
+        self.beats: dict[str, Heartbeat] = {}
         self.unpublished = False
         self._place, self._attempt, self._agents = place, attempt, agents
         self._files = SummaryFiles(place)
-        self._own: Beat | None = None
+        self._own: Heartbeat | None = None
         self._facts: Facts = {}
         self._marked = False
         self._seen, self._seen_at = (0, 0), 0.0  # the summary's number and claims, and since when
         self._markers_at = float("-inf")
         self._unread: deque[str] = deque()
 
-    def announce(self, beat: Beat) -> bool:
+    def announce(self, beat: Heartbeat) -> bool:
         """Take this node's heartbeat, which has been written. True if the others must hear of it."""
         facts = facts_of(beat)
         changed, self._own, self._facts = facts != self._facts, beat, facts
@@ -50,7 +50,7 @@ class PeerView:
                 self._read_beats(BATCH if urgent else 1)
                 raise
 
-    def _exchange(self, own: Beat, now: float) -> None:
+    def _exchange(self, own: Heartbeat, now: float) -> None:
         self._read(own, now)
         free = not self._files.newest.claims or now - self._seen_at > PATIENCE_S
         if free and (self.unpublished or self._abandoned(now)) and self._files.claim():
@@ -60,7 +60,7 @@ class PeerView:
             self._files.mark(own)
             self._marked = True
 
-    def _read(self, own: Beat, now: float) -> None:
+    def _read(self, own: Heartbeat, now: float) -> None:
         summary = self._files.read()
         if summary.number != self._seen[0]:
             for node, (sequence, facts) in summary.nodes.items():

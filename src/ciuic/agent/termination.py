@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from ciuic.agent.identity import Identity
 from ciuic.agent.wakeup import Wake
 from ciuic.formats.layout import AttemptDir
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.slurm.sbatch.shell import ENDING
 from ciuic.system import nfs
 from ciuic_progress import SIGTERM_DELAY_VARIABLE
@@ -34,7 +34,7 @@ class Termination:
         self._has_grace = SIGTERM_DELAY_VARIABLE in os.environ
         self._listed_at = float("-inf")
 
-    def poll(self, now: float, wake: Wake, peers: Mapping[str, Beat]) -> None:
+    def poll(self, now: float, wake: Wake, peers: Mapping[str, Heartbeat]) -> None:
         if self._me.joined and now - self._listed_at >= _CANCEL_S:  # no signal reaches another machine
             self._listed_at = now
             with contextlib.suppress(OSError):
@@ -52,7 +52,7 @@ class Termination:
                 self._listed_at = now
                 self.final = nfs.exists(self._folder / ENDING)
 
-    def _steps_terminated(self, peers: Mapping[str, Beat]) -> bool:
+    def _steps_terminated(self, peers: Mapping[str, Heartbeat]) -> bool:
         others = [beat.signal for node, beat in peers.items() if node != self._me.node]
         if others:
             return set(others) == {"TERM"}

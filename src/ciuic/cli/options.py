@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from ciuic.messages import localize
-from ciuic.messages.language import speak
+from ciuic.messages.language import set_language
 from ciuic.states import ExitCode
 from ciuic.system.errors import plainly
 from ciuic.system.installation import missing_extra
@@ -17,8 +17,8 @@ def _known(context: typer.Context, value: str) -> str:
     """Zh or en, also as a locale's name (zh_CN.UTF-8). Anything else is said, not taken for English."""
     if value and not value.lower().startswith(("zh", "en")):
         raise typer.BadParameter(f"{value!r} is not supported; use zh or en")
-    speak(value)
-    context.call_on_close(lambda: speak(""))
+    set_language(value)
+    context.call_on_close(lambda: set_language(""))
     return value
 
 

@@ -4,13 +4,13 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 
-from ciuic.config.sections.alerts import _DEFAULTS, Receiver, _Apprise
-from ciuic.messages.language import spoken
+from ciuic.config.sections.alerts import DEFAULTS, Apprise, Receiver
+from ciuic.messages.language import current_language
 
 _BETWEEN_URLS = re.compile(r"[\s,;]+(?=[A-Za-z0-9]+://)")
 
 
-class AppriseUrl(_Apprise):
+class AppriseUrl(Apprise):
     """One of the URLs in a variable. Each has its own outbox, so that a retry repeats nothing at the others."""
 
     index: int = 0
@@ -27,15 +27,15 @@ def urls(value: str) -> list[str]:
 
 def set_in(environment: Mapping[str, str]) -> list[Receiver]:
     """The default receivers whose variable is set."""
-    return [receiver for receiver in _DEFAULTS if environment.get(receiver.key_env, "").strip()]
+    return [receiver for receiver in DEFAULTS if environment.get(receiver.key_env, "").strip()]
 
 
 def in_effect(
     configured: Sequence[Receiver], environment: Mapping[str, str] = os.environ, language: str = ""
 ) -> tuple[Receiver, ...]:
     """The variables decide if only the default WeCom bot is configured, which is also how no [alerts] is stored."""
-    language = language or spoken()
-    wecom, chosen = _DEFAULTS[0], list(configured)
+    language = language or current_language()
+    wecom, chosen = DEFAULTS[0], list(configured)
     if [receiver.name for receiver in configured] == [wecom.name] and (present := set_in(environment)):
         chosen = [
             configured[0] if receiver is wecom else receiver.model_copy(update={"language": language})
@@ -43,7 +43,7 @@ def in_effect(
         ]
     found: list[Receiver] = []
     for receiver in chosen:
-        if type(receiver) is _Apprise:
+        if type(receiver) is Apprise:
             settings = receiver.model_dump()
             settings["language"] = language if receiver.language == "auto" else receiver.language
             count = len(urls(environment.get(receiver.key_env, "")))

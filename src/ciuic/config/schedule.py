@@ -30,7 +30,7 @@ _FALLS: Mapping[str, Callable[[float], float]] = MappingProxyType(
 
 
 @dataclass(frozen=True, kw_only=True)
-class Course:
+class LrSchedule:
     """The schedule of one run. `warmup` and `end` in tokens (a warm-up of a layer may end between two of them)."""
 
     schedule: Schedule
@@ -116,12 +116,12 @@ class Course:
         return floor + (self.peak - floor) * fall
 
 
-def course_of(config: RunConfig) -> Course:
+def course_of(config: RunConfig) -> LrSchedule:
     """The schedule that this configuration describes."""
     per_step, wanted = config.batch.tokens_per_step, config.schedule
     unit = per_step if wanted.unit == "steps" else 1
     target = config.run.tokens or config.run.steps * per_step
-    return Course(
+    return LrSchedule(
         schedule=wanted,
         peak=config.optimizer.lr,
         layers=config.model.layers,
@@ -145,7 +145,7 @@ class Pace:
     slow: float | None = None
 
 
-def pace_after(pace: Pace, course: Course, *, tokens: int, loss: float) -> Pace:
+def pace_after(pace: Pace, course: LrSchedule, *, tokens: int, loss: float) -> Pace:
     """The pace after a step that ended at `tokens` with this loss (finite, the same on all ranks)."""
     wanted = course.schedule
     before, done = _share(pace.tokens, course), _share(tokens, course)
@@ -162,7 +162,7 @@ def pace_after(pace: Pace, course: Course, *, tokens: int, loss: float) -> Pace:
     )
 
 
-def annealed_at(pace: Pace, course: Course, tokens: int) -> float | None:
+def annealed_at(pace: Pace, course: LrSchedule, tokens: int) -> float | None:
     """How far annealing is in the step that leads to `tokens`; None without adaptive annealing.
 
     The config may have changed since `pace` was saved: what it allows is what counts.
@@ -173,7 +173,7 @@ def annealed_at(pace: Pace, course: Course, tokens: int) -> float | None:
     return _kept_reachable(done + pace.ahead, done, wanted)
 
 
-def _share(tokens: int, course: Course) -> float:
+def _share(tokens: int, course: LrSchedule) -> float:
     return min(1.0, tokens / course.end)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 _CHECKPOINT = re.compile(r"step-(\d{9,})-a(\d{4,})-g(\d{4,})(?:-s\d{20})?\Z")  # -s: a custom script's copy
 _METRICS = re.compile(r"a(\d{4,})-g(\d{4,})\.jsonl\Z")
-_UNFINISHED = ".bar"  # beside a node's log: the line that has no end yet
+UNFINISHED = ".bar"  # beside a node's log: the line that has no end yet
 RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}\Z")
 
 

@@ -15,11 +15,11 @@ def language(option: str = "", environment: Mapping[str, str] = os.environ) -> s
     return "zh" if option.lower().startswith("zh") else "en"
 
 
-def spoken() -> str:
+def current_language() -> str:
     """The language of the command that runs here: its --lang, else as the environment says."""
     return language(_CHOSEN.get())
 
 
-def speak(option: str) -> None:
+def set_language(option: str) -> None:
     """What --lang of the command that runs here says; "" leaves it to the environment."""
     _CHOSEN.set(option)

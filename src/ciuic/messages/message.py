@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Self
 
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 
 CATALOG = Path(__file__).with_name("catalog")
 _JOIN = "join."
@@ -64,7 +64,7 @@ def code_of(message: object) -> str:
 
 def localize(message: str, lang: str = "") -> str:
     """A message in `lang`, by default the language of the running command. Plain text is returned unchanged."""
-    if not isinstance(message, Message) or (lang or spoken()) != "zh":
+    if not isinstance(message, Message) or (lang or current_language()) != "zh":
         return message
     try:
         return _render(message.code, message.args, "zh")
@@ -75,7 +75,7 @@ def localize(message: str, lang: str = "") -> str:
 def text(code: str, lang: str = "", /, **args: object) -> str:
     """Render a code directly, for output whose language is already known."""
     values = {name: _argument(value) for name, value in args.items()}
-    return _render_or_warn(code, values, "zh" if (lang or spoken()) == "zh" else "en")
+    return _render_or_warn(code, values, "zh" if (lang or current_language()) == "zh" else "en")
 
 
 @cache

@@ -14,7 +14,7 @@ _MEMORY = (512 << 20, 0.1)  # bytes below which nothing starts; share of all bel
 _JOB_MEMORY = 2 << 30  # a job's limit is told below this, or below the memory of its GPUs
 # Free bytes in /dev/shm and the temporary directory: the same two. ciuic keeps only small files there, no snapshots.
 _SPACE = (1 << 20, 1 << 30)
-_SHM = "/dev/shm"  # noqa: S108
+SHM = "/dev/shm"  # noqa: S108
 _SLOW_S = 1.0  # one small synced write in the shared directory
 _CLOCK_S = 1.0
 
@@ -161,7 +161,7 @@ def _memory_limit(seen: Figures) -> Iterator[tuple[bool, str]]:
 def _space(seen: Figures) -> Iterator[tuple[bool, str]]:
     least, few = _SPACE
     for place, free in seen.space.items():
-        if place == _SHM and 0 < seen.shm_size < few:
+        if place == SHM and 0 < seen.shm_size < few:
             yield free < least, Message("preflight.small_shm", size=seen.shm_size >> 20, free=free / 2**20)
         elif free < few:
             yield free < least, Message("preflight.low_space", path=place, free=free / 1000000000.0)

@@ -80,7 +80,7 @@ def fetch(
     if stage is not None:
         wrong = stage(directory, wanted.shards)
     else:
-        wrong = [shard for shard in wanted.shards if not _right(directory / shard.path, shard, moved)]
+        wrong = [shard for shard in wanted.shards if not right(directory / shard.path, shard, moved)]
         for shard in wrong:
             stage_shard(store, directory, shard, moved=moved, pace=pace)
     manifest.retire(directory)
@@ -104,7 +104,7 @@ def stage_shard(store: Store, directory: Path, shard: Shard, *, moved: Moved, pa
         OSError: it cannot be written here.
     """
     aside = _aside(directory, shard)
-    if not _right(aside, shard, moved):
+    if not right(aside, shard, moved):
         _download(store, directory.name, shard, aside, moved=moved, pace=pace)
 
 
@@ -131,7 +131,7 @@ def _digest(chunks: Iterable[bytes], moved: Moved = lambda _: None) -> str:
     return state.hexdigest()
 
 
-def _right(path: Path, shard: Shard, moved: Moved = lambda _: None) -> bool:
+def right(path: Path, shard: Shard, moved: Moved = lambda _: None) -> bool:
     try:
         if path.stat().st_size != shard.size:
             return False

@@ -11,7 +11,7 @@ from ciuic.formats.checkpoints.manifest import Manifest, ManifestError
 from ciuic.formats.layout import RunDir, checkpoint_name
 from ciuic.messages import Message
 from ciuic.replicas.store import Store
-from ciuic_hook.shared.saves.ledger import Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, of_kind
 
 _Word = Annotated[str, StringConstraints(pattern=r"^[\w-]{0,200}$")]  # it becomes part of a path
 
@@ -41,7 +41,7 @@ class Origin(BaseModel):
     changed: dict[str, int]
 
 
-def copy_name(save: Entry) -> str:
+def copy_name(save: LedgerEntry) -> str:
     """Steps may repeat or be unknown, so the serial tells the saves of a generation apart."""
     return f"{checkpoint_name(max(0, save.step or 0), *save.at)}-s{save.serial:020d}"
 
@@ -56,7 +56,7 @@ def copies_in(store: Store) -> list[str]:
     return sorted((name for name in store.names() if "-s" in name), key=age, reverse=True)
 
 
-def counts(name: str, entries: list[Entry], newest: Entry) -> bool:
+def counts(name: str, entries: list[LedgerEntry], newest: LedgerEntry) -> bool:
     """Whether a copy has no sign of NaN. A doubt has the generation and serial of its checkpoint."""
     doubted = {age(copy_name(item)) for item in of_kind(entries, Kind.DOUBTED)}
     return age(name) <= age(copy_name(newest)) and age(name) not in doubted

@@ -24,7 +24,7 @@ _AT_FDCWD, _AT_STATX_FORCE_SYNC, _STATX_MTIME, _STATX_BYTES = -100, 0x2000, 0x40
 def open_shared(path: str | Path, flags: int, mode: int = 0o644) -> int:
     """`os.open`, without a delegation: a client declines one for direct I/O. The descriptor itself is buffered."""
     try:
-        direct = _is_nfs4(os.fspath(path).rpartition("/")[0] or ".")
+        direct = is_nfs4(os.fspath(path).rpartition("/")[0] or ".")
     except OSError:
         direct = False
     if not direct:
@@ -39,7 +39,7 @@ def touch(path: Path) -> None:
     os.close(open_shared(path, os.O_WRONLY | os.O_CREAT, 0o666))
 
 
-def _is_nfs4(directory: str) -> bool:
+def is_nfs4(directory: str) -> bool:
     return _is_of_type(directory, "nfs4")
 
 
@@ -55,7 +55,7 @@ def revalidate(directory: Path) -> bool:
     A client that holds a delegation for the parent opens a directory without asking.
     """
     with contextlib.suppress(OSError):
-        if _is_nfs4(os.fspath(directory)) and (statx := _statx_if_delegating()):
+        if is_nfs4(os.fspath(directory)) and (statx := _statx_if_delegating()):
             result = ctypes.create_string_buffer(_STATX_BYTES)
             return statx(_AT_FDCWD, bytes(directory), _AT_STATX_FORCE_SYNC, _STATX_MTIME, result) == 0
     return False

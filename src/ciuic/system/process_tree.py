@@ -67,7 +67,7 @@ def read_process(pid: int) -> Process | None:
     )
 
 
-def _thread_state(thread: int) -> str:
+def thread_state(thread: int) -> str:
     """The kernel's letter for one thread, "" if it is gone. A pid is the id of the main thread."""
     return next(iter(read_stat(f"{thread}/task/{thread}")[1]), "")
 
@@ -202,7 +202,7 @@ def read_text(pid: int, name: str) -> str:
         return ""
 
 
-def _kill_first_without_memory(pid: int) -> None:
+def kill_first_without_memory(pid: int) -> None:
     """Make the kernel prefer this process and its later children to the agent, which shares the job's limit."""
     path = Path(f"/proc/{pid}/oom_score_adj")
     with contextlib.suppress(OSError, ValueError):

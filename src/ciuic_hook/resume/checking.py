@@ -11,7 +11,7 @@ from typing import Any
 
 from ciuic_hook.resume import record_files
 from ciuic_hook.resume.recognition import Match
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.shared.snapshots.names import PRIVATE
 from ciuic_hook.shared.verification import result
 from ciuic_hook.shared.verification.result import Check
@@ -43,7 +43,7 @@ class Checker:
     """One rank's, for one training. In order: `before_load`, `loaded`, `begin`, and for a resume `conclude`."""
 
     def __init__(
-        self, program: Program, rank: int, size: int, match: Match, report: Callable[..., None]
+        self, program: StateAdapter, rank: int, size: int, match: Match, report: Callable[..., None]
     ) -> None:
         """`report` gets the check of a repeated step that differs."""
         self._program, self._size, self._match, self._report = program, size, match, report
@@ -326,7 +326,7 @@ class Checker:
         self._report(check, conclusive=self._exact and not noise, first_pass=first_pass)
 
 
-def _is_precise(program: Program) -> bool:
+def _is_precise(program: StateAdapter) -> bool:
     types = (str(item.dtype) for model in program.models().values() for item in model.parameters())
     return program.device.type == "cpu" and "16" not in next(types, "") and not program.is_mixed_precision()
 

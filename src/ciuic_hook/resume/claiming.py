@@ -7,9 +7,9 @@ from dataclasses import asdict, replace
 
 from ciuic_hook.resume.matching import recognize
 from ciuic_hook.resume.recognition import Earlier, Identity, Match, differences
-from ciuic_hook.resume.run_context import Job
+from ciuic_hook.resume.run_context import RunContext
 from ciuic_hook.shared.log import note
-from ciuic_hook.shared.saves.ledger import Entry, Kind, end_entry, newest, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, end_entry, newest, of_kind
 from ciuic_hook.shared.saves.protection import UNFINISHED, damaged
 from ciuic_hook.shared.saves.releasing import ended
 from ciuic_hook.shared.verification.result import PROGRESS, Check
@@ -17,7 +17,7 @@ from ciuic_hook.shared.verification.result import PROGRESS, Check
 SEARCH = "search"  # the signature of a fit that only looks for a setting
 
 
-def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match:
+def claim(job: RunContext, entries: list[LedgerEntry], start: LedgerEntry, *, first: bool) -> Match:
     """`first`: this is rank 0."""
     starts = {it.training: it for it in of_kind(entries, Kind.STARTED) if it.framework == start.framework}
     starts = {name: item for name, item in sorted(starts.items()) if item.signature != SEARCH}
@@ -57,7 +57,7 @@ def claim(job: Job, entries: list[Entry], start: Entry, *, first: bool) -> Match
     return found
 
 
-def _setting_at_stop(entries: list[Entry], start: Entry) -> str:
+def _setting_at_stop(entries: list[LedgerEntry], start: LedgerEntry) -> str:
     """A resume after a stop before a new training asks for that one. It is no sign of a changed argument."""
     stop = newest(entries, Kind.LOST)
     if stop is None or stop.reason != "replaced":
@@ -66,7 +66,7 @@ def _setting_at_stop(entries: list[Entry], start: Entry) -> str:
     return "" if since else str(stop.identity.get("setting", ""))
 
 
-def _announce(job: Job, earlier: Entry, start: Entry, *, begins: bool = True) -> None:
+def _announce(job: RunContext, earlier: LedgerEntry, start: LedgerEntry, *, begins: bool = True) -> None:
     """If it was meant to be the same training, its user must learn that it starts over."""
     parts = sorted(item.strip("<>") for item in differences(_identity(earlier), _identity(start)))
     note(f"this is a new training: the earlier one in {earlier.folder} differs in {', '.join(parts)}")
@@ -75,11 +75,11 @@ def _announce(job: Job, earlier: Entry, start: Entry, *, begins: bool = True) ->
         job.report(job.entry(Kind.CHECKED, training=earlier.training, source=asdict(check)))
 
 
-def _identity(start: Entry) -> Identity:
+def _identity(start: LedgerEntry) -> Identity:
     return Identity(**{name: item for name, item in start.identity.items() if name in Identity._fields})
 
 
-def _is_done(entries: list[Entry], training: str) -> bool:
+def _is_done(entries: list[LedgerEntry], training: str) -> bool:
     """A loop is, once it has done its steps, unless it has gone on to save again."""
     save, left = newest(entries, Kind.SAVED, training), of_kind(entries, Kind.LEFT, training)
     if save is None:
@@ -89,7 +89,7 @@ def _is_done(entries: list[Entry], training: str) -> bool:
     )
 
 
-def _by_order(job: Job, entries: list[Entry], start: Entry, trainings: set[str]) -> Match:
+def _by_order(job: RunContext, entries: list[LedgerEntry], start: LedgerEntry, trainings: set[str]) -> Match:
     """For entries without an identity. Earlier releases recorded a search as a training."""
     if start.signature == SEARCH:
         trainings = {name for name in trainings if not newest(entries, Kind.SAVED, name)}
@@ -102,12 +102,12 @@ def _by_order(job: Job, entries: list[Entry], start: Entry, trainings: set[str])
     return Match(training)
 
 
-def _held(save: Entry) -> Entry:
+def _held(save: LedgerEntry) -> LedgerEntry:
     """Under this name, a copy outlives the run."""
     return replace(save, training=UNFINISHED + save.training)
 
 
-def _hold(job: Job, saves: list[Entry], folder: str) -> None:
+def _hold(job: RunContext, saves: list[LedgerEntry], folder: str) -> None:
     """The originals stay, as the program may load them itself."""
     for save in saves:
         exposed = save.files and f"{save.folder}/".startswith(f"{folder}/") and os.path.isdir(save.folder)
@@ -120,7 +120,7 @@ def _hold(job: Job, saves: list[Entry], folder: str) -> None:
             note(f"{save.path} of an unfinished training is kept at {job.protection.kept_path(_held(save))}")
 
 
-def _put_back(job: Job, saves: list[Entry]) -> None:
+def _put_back(job: RunContext, saves: list[LedgerEntry]) -> None:
     held = [item for item in map(_held, saves) if job.protection.find(item)]
     for save in held:
         try:

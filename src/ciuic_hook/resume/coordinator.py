@@ -9,21 +9,21 @@ from typing import Any, NoReturn
 
 from ciuic_hook.resume.checking import FEATURE as _CHECKING
 from ciuic_hook.resume.checking import Checker, Findings
-from ciuic_hook.resume.run_context import Job, stop
+from ciuic_hook.resume.run_context import RunContext, stop
 from ciuic_hook.resume.saves import SaveRecorder
 from ciuic_hook.resume.selection import ResumeDecision
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.runtime import workers
 from ciuic_hook.runtime.batches import Batches
 from ciuic_hook.shared.log import attempt, exit_with_note, note
-from ciuic_hook.shared.saves.ledger import FLUSHED, Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import FLUSHED, Kind, LedgerEntry, of_kind
 from ciuic_hook.shared.saves.protection import damaged
 from ciuic_hook.shared.saves.records import find_record
 from ciuic_hook.shared.snapshots.names import RECORD, WEIGHTS_ONLY
 from ciuic_hook.shared.training.agreement import Ranks
 from ciuic_hook.shared.training.choice import Tier
 from ciuic_hook.shared.verification.result import WEIGHTS, Check, Outcome, decide, refusal, reported
-from ciuic_hook.snapshots.interface import Snapshots
+from ciuic_hook.snapshots.interface import TrainingSnapshots
 from ciuic_hook.snapshots.loader import Loaded, SnapshotLoader
 from ciuic_hook.snapshots.taker import FEATURE as _SNAPSHOTS
 from ciuic_hook.snapshots.taker import SnapshotTaker
@@ -33,10 +33,12 @@ _REPORTING = 4  # ranks that report findings, besides rank 0
 _EXPECTED = "expected"  # in the source of a check that has stopped at a repeated step: by rank
 
 
-class Training:
+class ResumeCoordinator:
     """One rank's. The framework loads `snapshot`, or else `decision.save`; `loaded` and `began` follow."""
 
-    def __init__(self, job: Job, ranks: Ranks, decision: ResumeDecision, program: Program) -> None:
+    def __init__(
+        self, job: RunContext, ranks: Ranks, decision: ResumeDecision, program: StateAdapter
+    ) -> None:
         self._job, self._ranks, self._start, self.decision = job, ranks, decision.start, decision
         workers.begin_training()
         self.needs_check = False  # the program's own load has failed
@@ -44,7 +46,7 @@ class Training:
         checker.automatic = job.settings.automatic
         checker.keeps_changes = checker.automatic and not self._start.path  # else its framework decides
         self.saves = SaveRecorder(job, ranks, decision, checker)
-        self.snapshots: Snapshots | None = None
+        self.snapshots: TrainingSnapshots | None = None
         self.snapshot: Loaded | None = attempt(_SNAPSHOTS, self._open_snapshots, program)
         had_ended = self._start.again or self._start.step
         if had_ended and self.source is None and job.settings.guards_progress and not decision.match.by_user:
@@ -54,23 +56,23 @@ class Training:
         for item in of_kind(job.entries(), Kind.CHECKED, self._start.training) if checker.saved else ():
             checker.steps.known += item.source.get(_EXPECTED, {}).get(str(ranks.rank), [])
 
-    def _open_snapshots(self, program: Program) -> Loaded | None:
+    def _open_snapshots(self, program: StateAdapter) -> Loaded | None:
         job, ranks, decision = self._job, self._ranks, self.decision
         if not job.settings.snapshot_socket or decision.start.reason or decision.start.again:
             return None
         loader = SnapshotLoader(job, ranks, decision, program)
         taker = SnapshotTaker(job, ranks, decision, program, self.checker, self.saves)
-        snapshots = Snapshots(loader, taker)
+        snapshots = TrainingSnapshots(loader, taker)
         found, self.snapshots = snapshots.open(), snapshots
         taker.resumed = found.name if found else ""
         return found
 
-    def _record_of(self, save: Entry | None) -> dict[str, Any]:
+    def _record_of(self, save: LedgerEntry | None) -> dict[str, Any]:
         name, run = save.source.get(RECORD, "") if save else "", os.environ["CIUIC_RUN_DIR"]
         return self.checker.read(find_record(run, save.folder, save.training, name)) if save else {}
 
     @property
-    def source(self) -> Loaded | Entry | None:
+    def source(self) -> Loaded | LedgerEntry | None:
         """What the framework is to load: its `path`, at its `step`."""
         return self.snapshot or self.decision.save
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from ciuic_hook.shared.saves.ledger import ENGINE, Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import ENGINE, Kind, LedgerEntry, of_kind
 
 # Lightning's version_3, ms-swift's v3-20250101-120000, dates, times and job ids.
 _CHANGING = re.compile(r"version_\d+|(?:v\d+-)?(?:\d{6,}|\d\d+(?:[-_:.]\d\d){2})(?:[-_:.T/ ]?\d\d+)*")
@@ -15,7 +15,7 @@ def stable(folder: str) -> str:
     return _CHANGING.sub("*", folder)
 
 
-def recognize(entries: list[Entry], start: Entry) -> tuple[str, bool]:
+def recognize(entries: list[LedgerEntry], start: LedgerEntry) -> tuple[str, bool]:
     """The earlier training that `start` stands for ("" if none), and whether it may use its checkpoints.
 
     Each is claimed once per start of the job, in the order in which they first ran.

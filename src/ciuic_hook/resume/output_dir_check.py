@@ -10,7 +10,7 @@ import os
 from collections.abc import Collection
 from typing import Any
 
-from ciuic_hook.resume.run_context import current_job
+from ciuic_hook.resume.run_context import current_context
 from ciuic_hook.shared.saves.ledger import Kind, of_kind
 from ciuic_hook.this_process import at_each_start
 
@@ -24,7 +24,7 @@ class _SeeminglyEmpty(list):  # type: ignore[type-arg]
         return 0
 
 
-def excuse(folders: Collection[str]) -> None:
+def pretend_empty(folders: Collection[str]) -> None:
     """Until `restore`, `os.listdir` of these directories counts as empty."""
     if not folders:
         return
@@ -46,11 +46,11 @@ def _expect_training(_module: object) -> None:
 
 
 def _report_and_excuse() -> None:
-    if (job := current_job()) is not None:
+    if (job := current_context()) is not None:
         job.report(job.entry(Kind.IMPORTED, serial=0))
         starts = [item for item in of_kind(job.entries(), Kind.STARTED) if item.framework == "trainer"]
         begun = {item.training for item in starts if (item.at, item.launch) == (job.at, job.launch)}
-        excuse({item.folder for item in starts if item.training not in begun})
+        pretend_empty({item.folder for item in starts if item.training not in begun})
 
 
 def restore(folder: str) -> None:

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import os
 
-from ciuic_hook.resume.run_context import Job, stop
+from ciuic_hook.resume.run_context import RunContext, stop
 from ciuic_hook.runtime.activity import STEPPED
 from ciuic_hook.shared.saves.ledger import PATTERN, Kind, newest
 
 _FEATURE = "guarding the checkpoint"
 
 
-class _Guard:
+class Guard:
     """`protects`: this start was given a checkpoint that it must load. In doubt, it counts as loaded."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: RunContext) -> None:
         entries = job.entries()
         save, restart = newest(entries, Kind.SAVED, PATTERN), newest(entries, Kind.RESTART)
         self._job = job

@@ -19,9 +19,9 @@ from ciuic_hook.shared.saves.access import access_of
 from ciuic_hook.shared.saves.fallback import store_entries, unrecorded
 from ciuic_hook.shared.saves.ledger import (
     OBJECTIONS,
-    Entry,
     EntryReader,
     Kind,
+    LedgerEntry,
     Settings,
     doubt_entry,
     trusted_saves,
@@ -37,8 +37,8 @@ from ciuic_progress import ExitCode
 _DURABLE = {Kind.SAVED, Kind.DOUBTED, Kind.FINISHED, Kind.LEFT, Kind.RELEASED}
 
 
-class Job:
-    """One per process; see `current_job`."""
+class RunContext:
+    """One per process; see `current_context`."""
 
     def __init__(self, mailbox: str, settings: Settings) -> None:
         self.settings = settings
@@ -47,17 +47,19 @@ class Job:
         self._run = os.environ["CIUIC_RUN_DIR"]
         self.protection = Protection(self._run, self.at)
         self.trainings = 0  # begun by Trainer or Lightning in this process
-        self.starts: list[Entry] = []  # theirs
+        self.starts: list[LedgerEntry] = []  # theirs
         self.depth = 0  # of those that have not returned
         self.mailbox = mailbox
         load_secret(mailbox)
         self._reader = EntryReader(mailbox)
         self._unprotected = False
         self._folders: dict[str, set[str]] = {}  # where each training may have copies
-        self._context: dict[str, list[Entry]] = {}  # by training: what is stored with each durable entry
+        self._context: dict[
+            str, list[LedgerEntry]
+        ] = {}  # by training: what is stored with each durable entry
         self.searched: set[str] = set()  # folders, for unrecorded entries
         self.releaser = ProcessReleaser(self.protection, self.report)
-        self.on_report: Callable[[Entry], object] = bool
+        self.on_report: Callable[[LedgerEntry], object] = bool
 
     def next_ranks(self, rank: int, size: int) -> Ranks:
         """For the next training of this process."""
@@ -69,13 +71,13 @@ class Job:
         place = {SOCKET_VARIABLE: self.settings.snapshot_socket, TRAINING_VARIABLE: training}
         return {**place, "CIUIC_GENERATION": str(self.at[1])}
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[LedgerEntry]:
         return self._reader.shared()
 
-    def entry(self, kind: Kind, **facts: Any) -> Entry:
-        return Entry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)
+    def entry(self, kind: Kind, **facts: Any) -> LedgerEntry:
+        return LedgerEntry(kind=kind, attempt=self.at[0], generation=self.at[1], **facts)
 
-    def report(self, entry: Entry) -> None:
+    def report(self, entry: LedgerEntry) -> None:
         if outlives_run():
             return
         self.on_report(entry)
@@ -83,7 +85,7 @@ class Job:
         if entry.kind in _DURABLE:  # the agent may never relay it
             attempt("storing the record of checkpoints", self._store, entry)
 
-    def _store(self, entry: Entry) -> None:
+    def _store(self, entry: LedgerEntry) -> None:
         """A training's later saves do not read the entries."""
         training = entry.training
         if entry.kind is not Kind.SAVED or training not in self._context:
@@ -96,7 +98,7 @@ class Job:
             self._context[training] = [item for item in (*starts[:1], *found, *finite) if item != entry]
         store_entries(self._run, [*self._context[training], entry])
 
-    def saved(self, save: Entry, *, _broken: bool | None = None) -> None:
+    def saved(self, save: LedgerEntry, *, _broken: bool | None = None) -> None:
         """Protect a complete checkpoint in place of the one before, and report it."""
         save, but = replace(save, access=access_of(save.folder, save.files)), [save.name]
         if watch.broken if _broken is None else _broken:  # the last finite one stays protected too
@@ -120,7 +122,7 @@ class Job:
         else:
             self.report(save)
 
-    def _folders_of(self, save: Entry) -> set[str]:
+    def _folders_of(self, save: LedgerEntry) -> set[str]:
         """The entries are read only when a training saves in a new folder."""
         if save.folder not in self._folders.get(save.training, ()):
             self._folders[save.training] = {save.folder, *written_folders(self.entries(), save.training)}
@@ -140,12 +142,12 @@ class Job:
                 )
             stop(self.refusal(Kind.BEHIND, save))
 
-    def objection(self, start: Entry, reason: str) -> Entry:
+    def objection(self, start: LedgerEntry, reason: str) -> LedgerEntry:
         """Report why a training must not begin. `reason`: one of OBJECTIONS."""
         self.report(found := self.entry(Kind.LOST, path=start.folder, reason=reason, identity=start.identity))
         return found
 
-    def refusal(self, kind: Kind, save: Entry) -> Entry:
+    def refusal(self, kind: Kind, save: LedgerEntry) -> LedgerEntry:
         """Report why training must not go on."""
         kept = self.protection.kept_path(save)
         found = replace(self.entry(kind), training=save.training, path=save.path, step=save.step, kept=kept)
@@ -153,7 +155,7 @@ class Job:
         return found
 
 
-def adopt_folder(job: Job, folder: str) -> None:
+def adopt_folder(job: RunContext, folder: str) -> None:
     """Report what earlier starts have stored at a folder that the agent may not know or see."""
     if job.at > (1, 1) and folder not in job.searched:
         job.searched.add(folder)
@@ -163,7 +165,7 @@ def adopt_folder(job: Job, folder: str) -> None:
 
 
 @contextlib.contextmanager
-def in_framework(job: Job) -> Iterator[None]:
+def in_framework(job: RunContext) -> Iterator[None]:
     job.depth += 1
     try:
         with job.releaser.training():
@@ -172,30 +174,30 @@ def in_framework(job: Job) -> Iterator[None]:
         job.depth -= 1
 
 
-def stop(refusal: Entry) -> NoReturn:
+def stop(refusal: LedgerEntry) -> NoReturn:
     """End the process at once: the program's `finally` blocks might save."""
     why = "is damaged or gone" if refusal.kind is Kind.LOST else "was not loaded"
     text = OBJECTIONS.get(refusal.reason, f"the run's newest checkpoint {{}} {why}").format(refusal.path)
     exit_with_note(ExitCode.REFUSED, f"stopping before anything is overwritten: {text}")
 
 
-def current_job() -> Job | None:
+def current_context() -> RunContext | None:
     """None if no agent on this node takes reports."""
     before_use()
     return _from_environment(os.environ.get("CIUIC_GENERATION"))
 
 
 def report_parking(*, over: bool) -> None:
-    if (job := current_job()) is not None:
+    if (job := current_context()) is not None:
         job.report(job.entry(Kind.PARKING, serial=int(over)))
 
 
 @cache
-def _from_environment(_generation: str | None) -> Job | None:
+def _from_environment(_generation: str | None) -> RunContext | None:
     node = os.environ.get("CIUIC_NODE") or os.environ.get("SLURMD_NODENAME", "")
     mailbox = entries.mailbox(os.path.dirname(os.environ.get(DIRECTORY_VARIABLE, "")), node)
     try:
         with open(os.path.join(mailbox, entries.SETTINGS), encoding="utf-8") as file:
-            return Job(mailbox, Settings(**json.load(file)))
+            return RunContext(mailbox, Settings(**json.load(file)))
     except FileNotFoundError:
         return None

@@ -12,12 +12,12 @@ from typing import Any
 
 from ciuic_hook.resume.checking import FEATURE as _CHECKING
 from ciuic_hook.resume.checking import Checker
-from ciuic_hook.resume.run_context import Job
+from ciuic_hook.resume.run_context import RunContext
 from ciuic_hook.resume.selection import ResumeDecision
 from ciuic_hook.runtime.numerics import watch
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.saves.interrupted import EDITED
-from ciuic_hook.shared.saves.ledger import DIVERGED, Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import DIVERGED, Kind, LedgerEntry, of_kind
 from ciuic_hook.shared.saves.protection import is_stand_in, remove, stamps
 from ciuic_hook.shared.saves.records import new_record
 from ciuic_hook.shared.snapshots.names import RECORD, WEIGHTS_ONLY, record_name
@@ -41,14 +41,14 @@ class Order(IntEnum):
 class SaveRecorder:
     """One rank's. A save begins with `before_save`, and counts once one rank has called `saved`."""
 
-    def __init__(self, job: Job, ranks: Ranks, decision: ResumeDecision, checker: Checker) -> None:
+    def __init__(self, job: RunContext, ranks: Ranks, decision: ResumeDecision, checker: Checker) -> None:
         self._job, self._ranks, self._checker = job, ranks, checker
         self._start, self._resumed = decision.start, decision.save is not None
         self._folders: set[str] = set()
         self._saves = 0
         self.step = 0  # of the last save that this rank has reported
         self.lacks_state = False  # the last save, as far as this rank knows
-        self._newest: Entry | None = None  # on rank 0: the last save, with its files as last seen
+        self._newest: LedgerEntry | None = None  # on rank 0: the last save, with its files as last seen
         self._key = ""  # of that save, if another rank may report it
 
     def before_save(self, path: str, key: str = "") -> None:
@@ -156,7 +156,7 @@ class SaveRecorder:
             self._newest = replace(save, serial=save.serial + 1, files=files)
             self._job.saved(self._newest)
 
-    def _watched(self, step: int | None) -> Entry | None:
+    def _watched(self, step: int | None) -> LedgerEntry | None:
         save = self._newest
         if save is None or save.kind is not Kind.SAVED or save.serial + 1 >= self.serial(Order.FLUSHED):
             return None
@@ -181,7 +181,7 @@ class SaveRecorder:
         """Serials count from rank 0's clock, so they are in order whichever host reports."""
         return self._start.serial + Order.NEXT * self._saves + offset
 
-    def _entry(self, kind: Kind, path: str, offset: Order) -> Entry:
+    def _entry(self, kind: Kind, path: str, offset: Order) -> LedgerEntry:
         start, folder = self._start, os.path.dirname(path)
         self._folders.add(folder)
         return self._job.entry(
@@ -194,7 +194,7 @@ class SaveRecorder:
         )
 
 
-def _release(job: Job, training: str, folders: set[str]) -> None:
+def _release(job: RunContext, training: str, folders: set[str]) -> None:
     """The agent cleans up when the run completes, but cannot see into a container's own mounts."""
     if not (hasattr(sys, "last_value") or watch.broken or os.path.isdir(os.environ["CIUIC_RUN_DIR"])):
         job.protection.release(training, folders)

@@ -10,14 +10,14 @@ from typing import Any
 
 from ciuic_hook.resume.claiming import SEARCH, claim
 from ciuic_hook.resume.recognition import Identity, Match
-from ciuic_hook.resume.run_context import Job, adopt_folder, stop
+from ciuic_hook.resume.run_context import RunContext, adopt_folder, stop
 from ciuic_hook.shared.log import attempt, note
 from ciuic_hook.shared.progress import default_store
 from ciuic_hook.shared.saves.interrupted import complete_saves
 from ciuic_hook.shared.saves.ledger import (
     FLUSHED,
-    Entry,
     Kind,
+    LedgerEntry,
     end_entry,
     entry_from,
     newest,
@@ -37,11 +37,11 @@ DECISION_S = 7200.0  # rank 0 may still be preparing data
 class ResumeDecision:
     """The same on all ranks. `start.path` is the checkpoint that the program itself names."""
 
-    start: Entry
+    start: LedgerEntry
     retry: Retry
     match: Match = Match()  # noqa: RUF009 - immutable
-    save: Entry | None = None  # to continue from, or the refusal
-    own_save: Entry | None = None  # the newest that the program's own code has written
+    save: LedgerEntry | None = None  # to continue from, or the refusal
+    own_save: LedgerEntry | None = None  # the newest that the program's own code has written
     suspects: Sequence[str] = ()  # flushed snapshots that this start passes over
     result: dict[str, Any] = field(default_factory=dict)  # the metrics with which it has finished before
 
@@ -52,9 +52,9 @@ class ResumeDecision:
 
 
 def choose(
-    job: Job,
+    job: RunContext,
     ranks: Ranks,
-    start: Entry,
+    start: LedgerEntry,
     requested: Callable[[], str | None],
     identify: Callable[[], Identity] | None = None,
 ) -> ResumeDecision:
@@ -82,7 +82,9 @@ def choose(
     return decision
 
 
-def _decide(job: Job, start: Entry, requested: Callable[[], str | None], *, first: bool) -> ResumeDecision:
+def _decide(
+    job: RunContext, start: LedgerEntry, requested: Callable[[], str | None], *, first: bool
+) -> ResumeDecision:
     attempt("finding unrecorded checkpoints", adopt_folder, job, start.folder)
     entries, retry = job.entries(), Retry.from_environment()
     if not first:  # it decides alone, and rank 0 may be ahead with its own claim
@@ -126,7 +128,7 @@ def _decide(job: Job, start: Entry, requested: Callable[[], str | None], *, firs
     )
 
 
-def _usable(job: Job, save: Entry, tier: Tier, *, first: bool) -> bool:
+def _usable(job: RunContext, save: LedgerEntry, tier: Tier, *, first: bool) -> bool:
     present = "://" in save.path or os.path.exists(save.path)
     if tier is Tier.DISK:
         return present and not damaged(save)

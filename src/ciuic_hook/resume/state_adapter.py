@@ -11,7 +11,7 @@ from ciuic_hook.shared.verification.tensors import local_bytes
 from ciuic_hook.verification.optimizers import Optimizers
 
 
-class Program:
+class StateAdapter:
     """What an adapter knows of its framework's state."""
 
     device: Device

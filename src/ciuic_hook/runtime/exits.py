@@ -27,7 +27,7 @@ def watch(rank: Rank) -> None:
             return
         _hold_launcher()
         error = getattr(sys, "last_value", None)  # also set if the program has replaced `sys.excepthook`
-        if error is not None and _reached_the_top(error):
+        if error is not None and reached_the_top(error):
             report_exception(rank, error)
 
     def _exit(status: int) -> NoReturn:
@@ -49,7 +49,7 @@ def _hold_launcher() -> None:
         os.kill(parent, signal.SIGSTOP)
 
 
-def _reached_the_top(error: BaseException) -> bool:
+def reached_the_top(error: BaseException) -> bool:
     return error.__traceback__ is not None and error.__traceback__.tb_frame.f_back is None
 
 

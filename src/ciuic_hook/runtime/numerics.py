@@ -20,7 +20,7 @@ from ciuic_hook import this_process
 from ciuic_hook.shared import process_role
 from ciuic_hook.shared.log import attempt, exit_with_note, guarded, note, outlives_run
 from ciuic_hook.shared.measuring.readback import Readback, capturing, scalar
-from ciuic_hook.shared.process_role import _origin
+from ciuic_hook.shared.process_role import origin
 from ciuic_hook.shared.progress import StopVote, default_store, step_on
 from ciuic_hook.shared.record import Source
 from ciuic_hook.shared.training.trials import Trials, no_restart_path
@@ -39,7 +39,7 @@ _PUBLISH_S = 1.0
 _SAVE_WAIT_S, _EXIT_WAIT_S, _RESTART_WAIT_S = 600.0, 10.0, 60.0
 
 
-class Watch:
+class NanMonitor:
     """One per process. Call its methods through `run`.
 
     `stops`: non-finite weights end the process; with `trials_may_diverge`, only if the agent restarts it.
@@ -365,7 +365,7 @@ class Watch:
                 self._await_restart()
             self._goes_on, self._report["fatal"], self._report["waits"] = True, False, False
             self._publish(now=True)
-        elif self.stops and (rank is not None or not _origin.pid):  # never a rank's helper
+        elif self.stops and (rank is not None or not origin.pid):  # never a rank's helper
             step = self._report["step"]
             text = "the weights are not finite" + (f" since step {step}" if step else "")
             if rank is not None:
@@ -415,7 +415,7 @@ class Watch:
             rank.update(numerics=dict(self._report))
 
 
-watch = Watch()
+watch = NanMonitor()
 
 
 class Ending:

@@ -36,7 +36,7 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
     setattr(owner, name, wrapper)
 
 
-def _wrap_all(root: Any, arounds: Mapping[str, Callable[..., Any]]) -> None:
+def wrap_all(root: Any, arounds: Mapping[str, Callable[..., Any]]) -> None:
     """By dotted name below `root`. One that this version of the library lacks does not affect the others."""
     for path, around in arounds.items():
         owner, _, name = path.rpartition(".")

@@ -17,9 +17,9 @@ from ciuic_hook.runtime import exits
 from ciuic_hook.runtime.rank_state import Rank
 from ciuic_hook.shared import process_role
 from ciuic_hook.shared.log import attempt
-from ciuic_hook.shared.process_role import _origin
+from ciuic_hook.shared.process_role import origin
 from ciuic_hook.shared.programs import MANAGED_BY
-from ciuic_hook.shared.progress import Phase, WorkerPage
+from ciuic_hook.shared.progress import Phase, ProgressRecord
 from ciuic_hook.shared.record import RankRecord, read_record, record_path
 from ciuic_progress import VARIABLE
 
@@ -43,12 +43,12 @@ def current() -> Rank | None:
     return _current
 
 
-def _after_fork() -> None:
+def after_fork() -> None:
     global _current, _is_helper
     _current, _is_helper = None, False
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=after_fork)
 
 
 def register(*, sibling: bool = False, **known: Any) -> Rank | None:
@@ -99,7 +99,7 @@ def _take_place_of_ancestor(*, sibling: bool) -> bool:
 
 
 def _has_reported(record: RankRecord) -> bool:
-    with contextlib.closing(WorkerPage(Path(record.page))) as page:
+    with contextlib.closing(ProgressRecord(Path(record.page))) as page:
         return page.read().phase not in (Phase.UNKNOWN, Phase.START)
 
 
@@ -110,7 +110,7 @@ def _number(name: str, default: int) -> int:
 
 def _numbers(*, sibling: bool) -> dict[str, int]:
     """Rank, local rank and world size, as far as they are known before the rendezvous."""
-    if _origin.is_child() and "multiprocessing" in sys.modules:
+    if origin.is_child() and "multiprocessing" in sys.modules:
         number = sys.modules["multiprocessing"].current_process().name.rpartition("-")[2]
         local = int(number) - 1 if number.isdecimal() else 0
         local = local if spawn_index is None else spawn_index
@@ -129,7 +129,7 @@ def _numbers(*, sibling: bool) -> dict[str, int]:
 def _inherited_page(record: RankRecord, *, sibling: bool) -> str:
     """The page that the agent made, if no launcher stands between the agent and this process."""
     path = os.environ.get(VARIABLE, "")
-    launched = sibling or _origin.is_child() or process_role.below_launcher() or process_role.below_srun()
+    launched = sibling or origin.is_child() or process_role.below_launcher() or process_role.below_srun()
     if (
         launched
         or record.managed
@@ -139,7 +139,7 @@ def _inherited_page(record: RankRecord, *, sibling: bool) -> str:
         return ""
     if any(names[0] in os.environ and names[1] in os.environ for names in _MPI):
         return ""
-    with contextlib.closing(WorkerPage(Path(path))) as page:
+    with contextlib.closing(ProgressRecord(Path(path))) as page:
         return path if page.read().rank == record.rank else ""
 
 
@@ -148,7 +148,7 @@ def _own_page(record: RankRecord) -> str:
     before = read_record(record_path(process_role.directory(), process_role.node(), record.pid))
     if before is None or before.started != record.started:  # after exec, the agent has the page mapped
         Path(path).unlink(missing_ok=True)
-        WorkerPage.create(Path(path), rank=record.rank).close()
+        ProgressRecord.create(Path(path), rank=record.rank).close()
     return path
 
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from ciuic_hook.shared import process_role
-from ciuic_hook.shared.progress import Phase, WorkerPage
+from ciuic_hook.shared.progress import Phase, ProgressRecord
 from ciuic_hook.shared.record import RankRecord, Source, record_path, write_record
 from ciuic_progress import _COUNTER
 
 _STACKS = ".stacks"
 
 
-class Page(WorkerPage):
+class Page(ProgressRecord):
     """What only the hook needs."""
 
     def tick(self) -> None:

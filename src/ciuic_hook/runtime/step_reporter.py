@@ -18,10 +18,10 @@ from ciuic_hook.shared.record import Source
 _STOPS_EARLY = re.compile(r"Prun|Stop(?!Iteration)|TunerExit")  # as Optuna's TrialPruned
 
 
-class Training:
+class StepReporter:
     """Marks the rank's page, unless the program does so itself or another training holds it."""
 
-    holder: Training | None = None
+    holder: StepReporter | None = None
 
     def __init__(self, rank: Rank, framework: str) -> None:
         self.rank, self.framework = rank, framework
@@ -29,7 +29,7 @@ class Training:
         self._losses = Readback()
 
     @classmethod
-    def open(cls, framework: str) -> Training | None:
+    def open(cls, framework: str) -> StepReporter | None:
         """Take the page. None inside another training, and in a process that is no rank."""
         holder = cls.holder
         # These never say that they have finished, and frameworks run on top of them.
@@ -45,7 +45,7 @@ class Training:
 
     @property
     def _marks(self) -> bool:
-        return self._begun and Training.holder is self and not self.rank.reports_itself()
+        return self._begun and StepReporter.holder is self and not self.rank.reports_itself()
 
     def begin(self, step: int, total: int = 0) -> None:
         """Call once the checkpoint is loaded: the first step that is reported counts as the resume point."""
@@ -87,5 +87,5 @@ class Training:
         if failed := isinstance(error, Exception):  # the program may catch it and go on
             self.rank.raised = id(error), self.rank.page.read().phase
         self.enter(Phase.UNKNOWN if failed else Phase.EXIT)
-        if Training.holder is self:
-            Training.holder, watch.paused = None, bool
+        if StepReporter.holder is self:
+            StepReporter.holder, watch.paused = None, bool

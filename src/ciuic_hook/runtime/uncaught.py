@@ -11,7 +11,7 @@ import os
 import sys
 import time
 
-from ciuic_hook.runtime.exits import _reached_the_top
+from ciuic_hook.runtime.exits import reached_the_top
 from ciuic_hook.shared.log import exit_with_note
 from ciuic_hook.shared.proc import read_file
 from ciuic_hook.verification.attributes import FRAMEWORKS
@@ -27,7 +27,7 @@ def exception() -> BaseException | None:
     """The one for which Python is ending the program. An interactive session goes on."""
     error = getattr(sys, "last_value", None)  # also set if the program has replaced `sys.excepthook`
     interactive = sys.flags.inspect or hasattr(sys, "ps1")
-    return error if error is not None and _reached_the_top(error) and not interactive else None
+    return error if error is not None and reached_the_top(error) and not interactive else None
 
 
 def skip_collections() -> None:

@@ -12,13 +12,13 @@ AGENT_PREFIX = "agent-"  # FOLDER/agent-PID holds the name of that agent's Slurm
 OWNER_VARIABLE = "CIUIC_RANK_PID"  # the nearest ancestor that has registered as a rank
 LIVE_VARIABLE = "CIUIC_LIVE_OUTPUT"  # the name of the job's output pipe, if that stands for a terminal
 
-_LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", "CROSS_RANK")  # set by torchrun and by deepspeed
+LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", "CROSS_RANK")  # set by torchrun and by deepspeed
 _LAUNCHERS = (
     *("torchrun", "torch.distributed.run", "torch.distributed.launch", "ft_launcher"),
     *("accelerate", "accelerate-launch", "accelerate.commands.launch", "accelerate.commands.accelerate_cli"),
     *("deepspeed", "ds", "deepspeed.launcher.launch", "deepspeed.launcher.runner"),
 )
-_STEP_DAEMON = "slurmstepd"
+STEP_DAEMON = "slurmstepd"
 _CONTAINER_STARTERS = ("starter", "starter-suid")  # Apptainer stays as the parent of its command
 
 
@@ -32,7 +32,7 @@ class _Origin:
         return self.spawned or os.getpid() != self.pid
 
 
-_origin = _Origin()
+origin = _Origin()
 
 
 def status(pid: int) -> tuple[str, int, int]:
@@ -91,12 +91,12 @@ def _set_by_parent(name: str) -> bool:
 
 def below_launcher() -> bool:
     """Whether torchrun or deepspeed is among the ancestors."""
-    return any(name in os.environ for name in _LAUNCHER_VARIABLES)
+    return any(name in os.environ for name in LAUNCHER_VARIABLES)
 
 
 def started_by_launcher() -> bool:
     """Whether torchrun (also inside accelerate) or deepspeed is the parent."""
-    return "LOCAL_RANK" in os.environ and below_launcher() and any(map(_set_by_parent, _LAUNCHER_VARIABLES))
+    return "LOCAL_RANK" in os.environ and below_launcher() and any(map(_set_by_parent, LAUNCHER_VARIABLES))
 
 
 def started_by_first_rank() -> bool:
@@ -113,7 +113,7 @@ def started_by_srun() -> bool:
     if "SLURM_PROCID" not in os.environ:
         return False
     name, parent, _ = status(os.getppid())
-    return (status(parent)[0] if name in _CONTAINER_STARTERS else name) == _STEP_DAEMON
+    return (status(parent)[0] if name in _CONTAINER_STARTERS else name) == STEP_DAEMON
 
 
 def agents() -> list[int]:
@@ -125,8 +125,8 @@ def agents() -> list[int]:
 def below_srun() -> bool:
     """Whether a job step lies between the agent and this process."""
     known = agents()
-    nearest = next((name for pid, name in ancestors() if pid in known or name == _STEP_DAEMON), "")
-    return nearest == _STEP_DAEMON
+    nearest = next((name for pid, name in ancestors() if pid in known or name == STEP_DAEMON), "")
+    return nearest == STEP_DAEMON
 
 
 def agent() -> int:
@@ -153,7 +153,7 @@ def directory() -> str:
     return os.environ.get("CIUIC_RANKS", "")
 
 
-def _restart_path(folder: str, node_name: str) -> str:
+def restart_path(folder: str, node_name: str) -> str:
     """Holds the variables of a node's newest warm restart, as /proc/PID/environ would. Empty ones are unset."""
     return os.path.join(folder, f"{node_name}-restart")
 
@@ -161,7 +161,7 @@ def _restart_path(folder: str, node_name: str) -> str:
 def _follow_warm_restart() -> None:
     """Launchers and scripts outlive their generation, and pass its variables on."""
     try:
-        with open(_restart_path(FOLDER, node()), "rb") as file:
+        with open(restart_path(FOLDER, node()), "rb") as file:
             new = dict(item.split("=", 1) for item in os.fsdecode(file.read()).split("\0"))
     except OSError:
         return

@@ -26,7 +26,7 @@ else:
     own = _load()
 
 Capability = own._Capability
-WorkerPage = own.WorkerPage
+ProgressRecord = own.ProgressRecord
 NullPage = own.NullPage
 Phase = own.Phase
 StopVote, TrainerEvents = own._StopVote, own._TrainerEvents

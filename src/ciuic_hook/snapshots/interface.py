@@ -19,7 +19,7 @@ from ciuic_hook.snapshots.taker import SnapshotTaker
 _CLOSING = "closing a loaded snapshot"
 
 
-class Snapshots:
+class TrainingSnapshots:
     """At most one snapshot is open, and only until the first step has ended."""
 
     def __init__(self, loader: SnapshotLoader, taker: SnapshotTaker) -> None:

@@ -10,11 +10,11 @@ from typing import Any
 
 from ciuic_hook import this_process
 from ciuic_hook.resume.record_files import load_own
-from ciuic_hook.resume.run_context import Job
+from ciuic_hook.resume.run_context import RunContext
 from ciuic_hook.resume.selection import DECISION_S, ResumeDecision
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.shared.log import attempt, note
-from ciuic_hook.shared.saves.ledger import Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, of_kind
 from ciuic_hook.shared.snapshots.capture import View
 from ciuic_hook.shared.snapshots.client import Client, coded, coded_reason
 from ciuic_hook.shared.snapshots.names import PRIVATE, READS, original_path
@@ -42,7 +42,9 @@ class Loaded:
 class SnapshotLoader:
     """See `Snapshots` for when each operation is called."""
 
-    def __init__(self, job: Job, ranks: Ranks, decision: ResumeDecision, program: Program) -> None:
+    def __init__(
+        self, job: RunContext, ranks: Ranks, decision: ResumeDecision, program: StateAdapter
+    ) -> None:
         self._job, self._ranks, self._program = job, ranks, program
         self._training, self._save = decision.start.training, decision.save
         self._view: View | None = None
@@ -90,7 +92,7 @@ class SnapshotLoader:
             client.waiting = rank.page.tick
         return client
 
-    def _find(self, save: Entry | None) -> Fields:
+    def _find(self, save: LedgerEntry | None) -> Fields:
         job, training = self._job, self._training
         try:
             floor = (save.step or 0) - 1 if save else -1

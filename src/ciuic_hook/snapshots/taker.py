@@ -18,16 +18,16 @@ from typing import Any, NamedTuple
 
 from ciuic_hook import this_process
 from ciuic_hook.resume.checking import Checker
-from ciuic_hook.resume.run_context import Job
+from ciuic_hook.resume.run_context import RunContext
 from ciuic_hook.resume.save_errors import TRIAL, pickle_error
 from ciuic_hook.resume.saves import Order, SaveRecorder
 from ciuic_hook.resume.selection import ResumeDecision
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.runtime.numerics import watch
 from ciuic_hook.runtime.patching import is_compiling
 from ciuic_hook.shared.log import attempt, from_a_signal, note
 from ciuic_hook.shared.measuring.stopwatch import saving
-from ciuic_hook.shared.progress import NullPage, Phase, WorkerPage
+from ciuic_hook.shared.progress import NullPage, Phase, ProgressRecord
 from ciuic_hook.shared.saves.ledger import Kind
 from ciuic_hook.shared.snapshots.capture import Files
 from ciuic_hook.shared.snapshots.client import Client, coded, coded_reason
@@ -45,7 +45,7 @@ _VOTE_S = 2.0  # at least so often, as the server may want its memory back
 _REASON_S = 10.0
 
 
-class _Ballot(NamedTuple):
+class _Vote(NamedTuple):
     """The ranks agree on the highest value of each. For the first four, see `Votes` and `Pace`."""
 
     no_snapshot: int = False
@@ -63,10 +63,10 @@ class SnapshotTaker:
 
     def __init__(
         self,
-        job: Job,
+        job: RunContext,
         ranks: Ranks,
         decision: ResumeDecision,
-        program: Program,
+        program: StateAdapter,
         checker: Checker,
         saves: SaveRecorder,
     ) -> None:
@@ -89,7 +89,7 @@ class SnapshotTaker:
         self._hook: Any = None
         self._host_bytes = 0
         self._dcp = DcpFiles(ranks.rank, partial(ranks.highest, device=program.device))
-        self._page: WorkerPage = NullPage()
+        self._page: ProgressRecord = NullPage()
         self._place: Any = None  # a directory by which an agent can tell that it sees the same file system
 
     def between_steps(self, step: int, boundary: Boundary) -> None:
@@ -148,8 +148,8 @@ class SnapshotTaker:
         own = None if self._ending else self._guarded(self._own_vote, due)
         if own is None:
             self._guarded(lambda: self._ranks.publish("snapshots/reason", coded(self._ending)))
-        ballot = [*map(int, own or _Ballot(ends=True))]
-        agreed = _Ballot(*self._ranks.highest(ballot, self._program.device))
+        ballot = [*map(int, own or _Vote(ends=True))]
+        agreed = _Vote(*self._ranks.highest(ballot, self._program.device))
         if agreed.ends:
             self._end()
             return
@@ -190,7 +190,7 @@ class SnapshotTaker:
             before = step - (Boundary.PENDING in boundary)
             attempt(TRIAL, self._report_save_error, before, collected[0], takes)
 
-    def _own_vote(self, due: Urgency) -> _Ballot | None:
+    def _own_vote(self, due: Urgency) -> _Vote | None:
         """None if the snapshots must end."""
         assert self._writer is not None
         pace, saves = self._writer.pace, self._saves
@@ -202,7 +202,7 @@ class SnapshotTaker:
         self._ending = obstacle or self._writer.reason
         lacking = saves.lacks_state or not self._program.saves_suffice()
         spared = saves.step > self._saved and due < Urgency.REPEAT and not (lacking or pace.fixed)
-        ballot = _Ballot(
+        ballot = _Vote(
             no_snapshot=votes.no_snapshot or spared,
             snapshot_missed=votes.snapshot_missed,
             remaining=min(most, pace.remaining),
@@ -213,7 +213,7 @@ class SnapshotTaker:
         )
         return None if self._ending else ballot
 
-    def _count_save(self, step: int, agreed: _Ballot) -> None:
+    def _count_save(self, step: int, agreed: _Vote) -> None:
         """A restart prefers a checkpoint to an older snapshot, so one that may lack state needs a newer snapshot."""
         assert self._writer is not None
         pace = self._writer.pace

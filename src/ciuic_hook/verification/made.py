@@ -27,7 +27,7 @@ _Key = tuple[Path, Any]  # of an object, with None; or of a module, with the key
 _OWN_HOOK = ""  # as the kind of a part
 
 
-class Made:
+class CreatedObjects:
     """Created when the training begins. What cannot be pickled is left out, and then differs after a resume."""
 
     def __init__(self, first: Reachable) -> None:

@@ -9,7 +9,7 @@ from ciuic_hook.shared.verification.tensors import checksums, differing, local, 
 from ciuic_hook.verification import reachable as kinds
 from ciuic_hook.verification.attributes import MODES
 from ciuic_hook.verification.iterators import Iterators
-from ciuic_hook.verification.made import Made
+from ciuic_hook.verification.made import CreatedObjects
 from ciuic_hook.verification.pickles import load_plain
 from ciuic_hook.verification.reachable import Node, Path, Reachable
 from ciuic_hook.verification.restoring import Restorer
@@ -34,7 +34,7 @@ class State:
         self._latest = live.nodes
         self._versions: dict[Path, int] = {}
         self._sums: dict[Path, int] = {}
-        self._glances, self._made = live.glances, Made(live)
+        self._glances, self._made = live.glances, CreatedObjects(live)
         self._changed: set[Path] = set()
         self._doubtful: set[Path] = set()  # changed, but not read
         self.absent: set[Path] = set()  # recorded tensors that the last comparison has not found
@@ -57,7 +57,7 @@ class State:
         self._initial = {
             path: node for path, node in live.nodes.items() if node[0] == kinds.VALUE and path[-1] != MODES
         }
-        self._glances, self._made = live.glances, Made(live)
+        self._glances, self._made = live.glances, CreatedObjects(live)
         self.iterators = Iterators({path: live.objects[path] for path in live.places})
         self._versions = {path: _version(item) for path, item in live.tensors.items()}
         self._sums = checksums({at: it for at, it in live.tensors.items() if _is_summed(at, it, live)})

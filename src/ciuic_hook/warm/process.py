@@ -60,7 +60,7 @@ class Process:
     def _get_keeper(self) -> bool:
         """Returns in the process that runs the program; False if that is still the same one."""
         from ciuic_hook.warm import forking
-        from ciuic_hook.warm.rank_proxy import RankKeeper
+        from ciuic_hook.warm.rank_proxy import RankProxy
 
         if not (agent := process_role.agent()) or _helps_a_rank():
             return False
@@ -78,7 +78,7 @@ class Process:
                     forking.adopt_orphans()
                     os.close(requests)
                     os.close(reply)
-                    RankKeeper(rank, request, replies, agent).run()
+                    RankProxy(rank, request, replies, agent).run()
                 finally:
                     forking.exit_now(1)
             forking.die_with(keeper)

@@ -29,7 +29,7 @@ _SPREAD_S = 0.05  # for a signal to reach every process, when they are signalled
 _ANSWER_S = 20.0
 
 
-class _Witness:
+class _GroupSignalProbe:
     """A sibling of the rank. A signal that it gets too went to the whole group, and must not be passed on again."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class _Witness:
         return False
 
 
-class RankKeeper:
+class RankProxy:
     """Runs with all signals blocked. `requests` and `replies` lead to the template."""
 
     def __init__(self, rank: int, requests: int, replies: int, agent: int) -> None:
@@ -64,12 +64,12 @@ class RankKeeper:
         self._code: int | None = None  # of the rank, once it has ended
         self._holding = self._released = False
         self._order: dict[str, Any] = {}
-        self._witness: _Witness | None = None
+        self._witness: _GroupSignalProbe | None = None
 
     def run(self) -> NoReturn:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         attempt("naming the keeper", forking.rename, warm_protocol.KEEPER)
-        self._witness = attempt("telling signals apart", _Witness)
+        self._witness = attempt("telling signals apart", _GroupSignalProbe)
         every = signal.valid_signals()
         while True:
             self._reap()

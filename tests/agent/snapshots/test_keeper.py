@@ -39,7 +39,7 @@ class Node:
 
     def until(self, condition):
         def turn():
-            self.keeper.holds(TRAINING, Wait(), LINK, time.monotonic())
+            self.keeper.delays_action(TRAINING, Wait(), LINK, time.monotonic())
             report = snapshot_report(self.reporter.beat)
             return report is not None and condition(report) and report
 
@@ -71,12 +71,14 @@ def test_a_frozen_server_is_replaced_and_does_not_hold_the_agent(node):
     freeze(node.keeper._server.pid)
     ordered = replace(TRAINING, control=replace(GO, orders=(Order(id="f", kind=OrderKind.FLUSH),)))
     clock = itertools.count(time.monotonic())
-    assert node.keeper.holds(ordered, Leave(code=1, why=""), LINK, next(clock))
-    assert not node.keeper.holds(ordered, Leave(code=TERMINATED, why=""), LINK, next(clock))
-    assert not all(node.keeper.holds(ordered, Leave(code=1, why=""), LINK, next(clock)) for _ in range(40))
+    assert node.keeper.delays_action(ordered, Leave(code=1, why=""), LINK, next(clock))
+    assert not node.keeper.delays_action(ordered, Leave(code=TERMINATED, why=""), LINK, next(clock))
+    assert not all(
+        node.keeper.delays_action(ordered, Leave(code=1, why=""), LINK, next(clock)) for _ in range(40)
+    )
     assert node.reporter.beat.orders_done == ("f",)
     assert "has not answered" in node.notes[0]
-    node.keeper.holds(TRAINING, Wait(), LINK, next(clock))
+    node.keeper.delays_action(TRAINING, Wait(), LINK, next(clock))
     node.until(lambda report: report.mode is Mode.ON)
 
 
@@ -85,7 +87,7 @@ def test_only_a_server_that_keeps_ending_is_reported_as_lasting(node, monkeypatc
         raise OSError("no more processes")
 
     def reason_at(now):
-        node.keeper.holds(TRAINING, Wait(), LINK, now)
+        node.keeper.delays_action(TRAINING, Wait(), LINK, now)
         return code_of(snapshot_report(node.reporter.beat).reason).removeprefix("snapshot_server.")
 
     monkeypatch.setattr("ciuic.agent.snapshots.service.start_server", cannot_start)

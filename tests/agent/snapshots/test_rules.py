@@ -9,14 +9,14 @@ import pytest
 
 from ciuic.agent.decide import SETTLE_S, TERMINATED, Leave, Situation, Stage, decide
 from ciuic.agent.heartbeat import first_beat
-from ciuic.agent.snapshots.rules import _ending_of, plan_of
+from ciuic.agent.snapshots.rules import ending_of, plan_of
 from ciuic.agent.workers.commands import CommandForwarder
 from ciuic.formats.protocol.control import Control, Order, OrderKind
 from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.formats.protocol.non_finite import LOSS, NonFinite
 from ciuic.formats.protocol.peers import beat_of, facts_of
-from ciuic.formats.snapshots.preservation import Fate, fate
+from ciuic.formats.snapshots.preservation import SnapshotDisposition, fate
 from ciuic.states import ControlPhase
 
 GO = Control(attempt=1, generation=2, phase=ControlPhase.GO, members=("a", "b"), master="m", port=1)
@@ -61,7 +61,7 @@ def peer(**fields):
 )
 def test_when_the_snapshot_is_written_without_a_command(changes, due):
     situation = replace(TRAINING, **changes)
-    assert (fate(_ending_of(situation, decide(situation))) is Fate.WRITE) is due
+    assert (fate(ending_of(situation, decide(situation))) is SnapshotDisposition.WRITE) is due
 
 
 def test_no_agent_leaves_without_a_flush_unless_it_is_cancelled_or_the_training_is_complete():
@@ -85,7 +85,9 @@ def test_no_agent_leaves_without_a_flush_unless_it_is_cancelled_or_the_training_
         trains = now.stage is Stage.STARTED and set(now.codes) <= {0, 75}
         removed = action.code == 77 or (action.code == TERMINATED and trains)  # another job or node goes on
         complete = action.code == 0 and not now.unfinished
-        assert (fate(_ending_of(now, action)) is Fate.WRITE) is not (cancelled or removed or complete), now
+        assert (fate(ending_of(now, action)) is SnapshotDisposition.WRITE) is not (
+            cancelled or removed or complete
+        ), now
         codes.add(action.code)
     assert codes == {0, 1, 75, 77, TERMINATED}
 
@@ -116,7 +118,7 @@ def xid(number):
 
 
 NAN = {"non_finite": NonFinite(what=LOSS, doubtful=True)}
-DEAD = {"workers": (WorkerBeat(rank=1, local_rank=0, pid=1, exit_code=1),)}
+DEAD = {"workers": (WorkerHeartbeat(rank=1, local_rank=0, pid=1, exit_code=1),)}
 
 
 @pytest.mark.parametrize(

@@ -263,7 +263,7 @@ def test_under_pressure_the_newest_stays_until_it_is_written_or_no_time_is_left(
 def test_a_node_is_near_its_limit_before_it_gives_memory_back(pressed, monkeypatch, left, near):
     state, _ = pressed
     limit = Limit(source=Source.JOB, total=100 * GB, left=left)
-    monkeypatch.setattr(state_module, "_enforced_limits", lambda: [limit])
+    monkeypatch.setattr(state_module, "enforced_limits", lambda: [limit])
     state._avert_oom()
     assert (state.near_limit, state.off) == (near, "")
 

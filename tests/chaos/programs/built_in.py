@@ -5,9 +5,9 @@ from functools import cache
 
 import steps
 
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
-plain_mark = WorkerPage.mark
+plain_mark = ProgressRecord.mark
 
 
 @cache
@@ -27,4 +27,4 @@ def mark(self, **progress):
         record_once(progress["step"])
 
 
-WorkerPage.mark = mark
+ProgressRecord.mark = mark

@@ -12,15 +12,15 @@ LOOP = """
     from ciuic_hook import this_process
     from ciuic_hook.runtime.numerics import watch
     from ciuic_hook.adapters.common.steps import Steps, steps
-    from ciuic_hook.runtime.step_reporter import Training
+    from ciuic_hook.runtime.step_reporter import StepReporter
 
     def case(name, body, kind=torch.optim.Adam):
         Steps.__init__(steps)
-        Training.holder, watch.resumed, steps.framework = None, False, "dcp"
+        StepReporter.holder, watch.resumed, steps.framework = None, False, "dcp"
         weight = torch.nn.Parameter(torch.ones(1))
         body(weight, kind([weight], lr=0.0))
         page = this_process.current().page.read()
-        print(name, steps.step, *([page.step, round(page.loss, 3)] if Training.holder else []))
+        print(name, steps.step, *([page.step, round(page.loss, 3)] if StepReporter.holder else []))
 
     def plain(weight, optimizer):
         for _ in range(3):

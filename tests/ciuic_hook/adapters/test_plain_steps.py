@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from ciuic_hook.adapters.common import steps
-from ciuic_hook.shared.saves.ledger import Entry, Kind, Settings
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, Settings
 
 
 @pytest.mark.parametrize(
@@ -25,9 +25,9 @@ from ciuic_hook.shared.saves.ledger import Entry, Kind, Settings
 def test_a_restart_shows_only_a_confirmed_count(
     monkeypatch, start, generation, launch, pattern, given, shown
 ):
-    restart = Entry(Kind.RESTART, 1, generation, **given)
+    restart = LedgerEntry(Kind.RESTART, 1, generation, **given)
     job = SimpleNamespace(
         at=restart.at, launch=launch, settings=Settings(pattern=pattern), entries=lambda: [restart]
     )
-    monkeypatch.setattr(steps, "current_job", lambda: job)
+    monkeypatch.setattr(steps, "current_context", lambda: job)
     assert steps._is_certain(start) == shown

@@ -67,9 +67,9 @@ def test_spawned_ranks_register_and_report_their_exception(job):
 def test_a_loss_on_the_gpu_is_reported_without_waiting_for_the_device(job):
     program = """
         import torch
-        from ciuic_hook.runtime.step_reporter import Training
+        from ciuic_hook.runtime.step_reporter import StepReporter
 
-        training = Training.open("deepspeed")
+        training = StepReporter.open("deepspeed")
         training.begin(0)
         for step in range(3):
             loss = torch.full((), float(step), device="cuda")

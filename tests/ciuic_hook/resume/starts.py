@@ -20,7 +20,7 @@ from ciuic.formats.snapshots.records import SOCKET_VARIABLE
 from ciuic.messages import restore_codes
 from ciuic.states import ControlPhase
 from ciuic.system.files import read_json
-from ciuic_hook.shared.saves.ledger import Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, of_kind
 from tests.snapshots import Servers
 from tests.waiting import wait_for
 
@@ -54,7 +54,7 @@ class Starts:
         socket = self.servers.environment("0")[SOCKET_VARIABLE] if self.servers else ""
         self.keeper = CheckpointRelay(self.run, self.attempt, self.config, me, self.notes.append, socket)
 
-    def entries(self, kind: Kind) -> list[Entry]:
+    def entries(self, kind: Kind) -> list[LedgerEntry]:
         return of_kind(Ledger(self.run).read(), kind)
 
     @property

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic.formats.checkpoints.pattern import pattern_for
 from ciuic.messages import localize
-from ciuic.supervisor.core.model.observation import CheckpointLook, ResumeFacts
+from ciuic.supervisor.core.model.observation import CheckpointReading, ResumeFacts
 from ciuic.supervisor.core.policy.resuming import _advice
 from ciuic_hook.shared.programs import Found
 from tests.ciuic_hook.resume.test_known_programs import STOP, follow_advice
@@ -97,7 +97,7 @@ def test_only_what_is_missing_is_proposed(facts, given, proposed, asks_for_patte
 
 @pytest.mark.parametrize("library", ["deepspeed", "accelerate", "dcp"])
 def test_known_checkpoints_get_no_pattern(library):
-    saved = CheckpointLook(step=4, attempt=1, generation=1, path="/o", training=library)
+    saved = CheckpointReading(step=4, attempt=1, generation=1, path="/o", training=library)
     observation = seen(resume=ResumeFacts(framework=library, **WROTE), checkpoint=saved)
     advice = _advice(observation, history(), config())
     assert settings_in(advice) == ARGUMENTS

@@ -8,7 +8,7 @@ from ciuic.config import RunConfig
 from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.layout import RunDir
 from ciuic.messages import code_of, restore_codes
-from ciuic_hook.shared.saves.ledger import ENGINE, PATTERN, Entry, Kind
+from ciuic_hook.shared.saves.ledger import ENGINE, PATTERN, Kind, LedgerEntry
 from tests.ciuic_hook.resume.test_keeper import impatient, save, weights  # noqa: F401
 
 STEP = ["--from={step}"]
@@ -20,7 +20,7 @@ def filled(tmp_path):
         job = {"command": ["program"], "workdir": "/run7"}
         checkpoint = {"resume_args": STEP, **settings}
         config = RunConfig.model_validate({"run": {"steps": 1}, "job": job, "checkpoint": checkpoint})
-        entry = Entry(Kind.SAVED, 1, 1, path=f"/run7/{path}", **{"training": PATTERN, **facts})
+        entry = LedgerEntry(Kind.SAVED, 1, 1, path=f"/run7/{path}", **{"training": PATTERN, **facts})
         arguments, refusal = arguments_for(entry, RunDir(path=tmp_path), config)
         assert code_of(refusal) == "resume.step_unknown" if not arguments else not refusal
         return arguments

@@ -11,7 +11,7 @@ import pytest
 from ciuic.agent.command.checkpoints import protector
 from ciuic.supervisor.adapters.readers.saves import SavesReader
 from ciuic_hook.shared.saves import ledger as entries
-from ciuic_hook.shared.saves.ledger import Entry, EntryReader, Kind, write_entry
+from ciuic_hook.shared.saves.ledger import EntryReader, Kind, LedgerEntry, write_entry
 
 pytestmark = pytest.mark.quick
 
@@ -81,7 +81,7 @@ def test_a_backlog_is_relayed_over_several_turns_and_all_of_it_at_the_end(make_s
     starts = make_starts()
     starts.restart()
     for serial in range(350):
-        write_entry(starts.keeper._mailbox._directory, Entry(Kind.STARTED, 1, 1, serial))
+        write_entry(starts.keeper._mailbox._directory, LedgerEntry(Kind.STARTED, 1, 1, serial))
     for relayed in (100, 200):
         starts.keeper.poll(0.0, 1, running=True)
         assert len(starts.entries(Kind.STARTED)) == relayed
@@ -93,7 +93,7 @@ def test_a_backlog_is_relayed_over_several_turns_and_all_of_it_at_the_end(make_s
 def test_a_new_entry_is_seen_even_if_the_directorys_times_hide_it(
     tmp_path, monkeypatch, clock, times, quiet_s, late_s
 ):
-    reader, entry = EntryReader(str(tmp_path)), Entry(Kind.STARTED, 1, 1)
+    reader, entry = EntryReader(str(tmp_path)), LedgerEntry(Kind.STARTED, 1, 1)
     for serial in range(150):
         write_entry(str(tmp_path), replace(entry, serial=serial))
     os.utime(tmp_path, (0, 0))

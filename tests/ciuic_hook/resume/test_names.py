@@ -10,7 +10,7 @@ from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.checkpoints.pattern import CheckpointPattern
 from ciuic_hook.resume.matching import recognize
 from ciuic_hook.shared.saves.formats import is_whole
-from ciuic_hook.shared.saves.ledger import Entry, Kind, unfinished
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, unfinished
 
 LAST = Checkpoint().foreign_step
 
@@ -53,12 +53,12 @@ def test_a_file_that_is_cut_short_is_not_whole(tmp_path, name, data):
         assert (is_whole(str(tmp_path / name)) is False) == (size < len(data))
 
 
-def start(training: str, folder: str, signature: str = "s", generation: int = 1) -> Entry:
-    return Entry(Kind.STARTED, 1, generation, training=training, folder=folder, signature=signature)
+def start(training: str, folder: str, signature: str = "s", generation: int = 1) -> LedgerEntry:
+    return LedgerEntry(Kind.STARTED, 1, generation, training=training, folder=folder, signature=signature)
 
 
-def end(training: str) -> Entry:
-    return Entry(Kind.FINISHED, 1, 1, training=training)
+def end(training: str) -> LedgerEntry:
+    return LedgerEntry(Kind.FINISHED, 1, 1, training=training)
 
 
 FOLDS = [start("a", "/fold-0"), end("a"), start("b", "/fold-1")]
@@ -86,7 +86,9 @@ def test_a_start_uses_only_its_own_trainings_checkpoints(entries, folder, signat
 
 
 def test_saves_whose_end_the_hook_cannot_see_do_not_count_as_interrupted():
-    first, second = (Entry(Kind.SAVING, 1, 1, serial, training="a", path=f"/{serial}") for serial in (1, 2))
+    first, second = (
+        LedgerEntry(Kind.SAVING, 1, 1, serial, training="a", path=f"/{serial}") for serial in (1, 2)
+    )
     assert unfinished([first]) == [first]
     assert unfinished([first, second]) == []
     assert unfinished([replace(start("a", "/"), reason="save_only_model"), first]) == []

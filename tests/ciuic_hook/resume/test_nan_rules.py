@@ -22,7 +22,7 @@ from ciuic.supervisor.core.model.observation import ResumeFacts
 from ciuic.supervisor.core.policy.non_finite import nan_after, stop_for_non_finite
 from ciuic.supervisor.view.timeline import story
 from ciuic_hook.shared.record import RankRecord
-from ciuic_hook.shared.saves.ledger import Entry, Kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry
 from tests.ciuic_hook.resume.test_keeper import impatient, kept, save, weights  # noqa: F401
 from tests.ciuic_hook.resume.test_policy import config, running, saved, went
 from tests.supervisor.core.make import events, failure, history
@@ -116,7 +116,7 @@ def test_a_summary_at_the_end_is_no_training(text, lost):
 @pytest.mark.parametrize(("norm", "covered"), [(None, False), (1.0, True)])
 def test_a_finite_norm_confirms_the_checkpoint_of_its_own_step(norm, covered):
     (tracker := NumericsTracker()).take(10, 2.0, norm, 1.0, source="log")
-    entry = Entry(kind=Kind.SAVED, attempt=1, generation=1, step=10)
+    entry = LedgerEntry(kind=Kind.SAVED, attempt=1, generation=1, step=10)
     assert tracker.finiteness([]).covers(entry, 2.0) == covered
 
 
@@ -129,7 +129,7 @@ def test_one_shard_does_not_vouch_for_another(sharded, expected):
 
 def test_the_next_training_does_not_vouch_for_one_that_ended_in_nan():
     tracker, trust = tracked([3, 2, math.nan, math.nan]), Trust()
-    last = Entry(kind=Kind.SAVED, attempt=1, generation=1, step=4)
+    last = LedgerEntry(kind=Kind.SAVED, attempt=1, generation=1, step=4)
     for step in (1, 2):
         tracker.take(step, 1 / step, None, 4.0 + step, source="log")
     trust.add(last, 5.1, known := tracker.finiteness([]))
@@ -164,7 +164,7 @@ def test_a_checkpoint_is_finite_once_a_finite_loss_follows_and_doubted_while_nan
     trust, known, doubts, saves = Trust(), Finiteness(finite_at=0.0), set(), {}
     for at, event in enumerate(order, 1):
         if event == "save":
-            saves[at] = Entry(kind=Kind.SAVED, attempt=1, generation=1, serial=at)
+            saves[at] = LedgerEntry(kind=Kind.SAVED, attempt=1, generation=1, serial=at)
             trust.add(saves[at], at, known)
         else:
             known = Finiteness(finite_at=at) if event == "finite" else replace(known, doubtful=True)

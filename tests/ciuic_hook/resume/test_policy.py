@@ -13,7 +13,12 @@ from ciuic.supervisor.core.alerting import failures
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.context import is_training, with_recorded_resume
-from ciuic.supervisor.core.model.observation import CheckpointLook, CheckpointNote, JobLook, ResumeFacts
+from ciuic.supervisor.core.model.observation import (
+    CheckpointNote,
+    CheckpointReading,
+    QueueReading,
+    ResumeFacts,
+)
 from ciuic.supervisor.core.policy import observed_events, resuming
 from ciuic.supervisor.core.policy.budget import stop_reason
 from tests.supervisor.core.make import NOW, control, events, failure, history, node, seen, worker
@@ -77,13 +82,13 @@ def test_repeats_are_unknown_without_the_step_of_the_failure_or_of_the_resume(fa
 
 
 def test_a_checkpoint_without_a_step_is_new_when_its_stamp_is():
-    look = CheckpointLook(
+    look = CheckpointReading(
         step=0, step_known=False, attempt=1, generation=1, path="x", training="p", stamp="1"
     )
-    past = history(*observed_events.news(history(), seen(checkpoint=look)))
-    assert not observed_events.news(past, seen(checkpoint=look))
-    assert observed_events.news(past, seen(checkpoint=replace(look, stamp="2")))
-    assert not observed_events.news(past, seen(checkpoint=replace(look, stamp="2", resaved=True)))
+    past = history(*observed_events.new_events(history(), seen(checkpoint=look)))
+    assert not observed_events.new_events(past, seen(checkpoint=look))
+    assert observed_events.new_events(past, seen(checkpoint=replace(look, stamp="2")))
+    assert not observed_events.new_events(past, seen(checkpoint=replace(look, stamp="2", resaved=True)))
 
 
 @pytest.mark.parametrize(
@@ -136,7 +141,7 @@ def test_resume_does_not_start_a_program_over_unless_told_to(state, method, sett
         *([change] if changed else []),
     )
     asking = Request(id="1", kind=RequestKind.RESUME, by="li")
-    over = seen(requests=(asking,), job=JobLook(state=JobState.ENDED_FAILED), resume=ResumeFacts())
+    over = seen(requests=(asking,), job=QueueReading(state=JobState.ENDED_FAILED), resume=ResumeFacts())
     actions = act(past, over, config(**settings))
     assert (only(actions, do.Answer).ok, "SetState" in names(actions)) == (resumes, resumes)
 
@@ -146,7 +151,7 @@ def test_a_program_that_may_still_be_importing_gets_no_warning(stand_in):
     def methods(idle_s):
         mute = {"source": Source.PROCESS, "phase": Phase.UNKNOWN, "step": 0, "stand_in": stand_in}
         observation = running(facts=ResumeFacts(), idle_s=idle_s, **mute)
-        return [item.method for item in resuming.news(history(), observation, config())]
+        return [item.method for item in resuming.new_events(history(), observation, config())]
 
     assert (methods(600), methods(2000)) == ([], ["none"])
 
@@ -155,14 +160,14 @@ def test_the_warning_comes_once_training_is_seen_and_is_withdrawn_for_a_trainer(
     idle = running(
         facts=ResumeFacts(expected=True), source=Source.PROCESS, phase=Phase.UNKNOWN, step=0, idle_s=99
     )
-    assert not resuming.news(history(), idle, config())
+    assert not resuming.new_events(history(), idle, config())
     training = running(facts=ResumeFacts(expected=True), source=Source.LOG, phase=Phase.UNKNOWN)
-    bodies = [*resuming.news(history(), training, config())]
+    bodies = [*resuming.new_events(history(), training, config())]
     bodies.append(only(act(history(*bodies), training, config()), do.Tell).alert)
     assert "checkpoint.resume=self" in bodies[-1].text["en"]
     assert "Tell" not in names(act(history(*bodies), training, config()))
     trainer = replace(training, resume=ResumeFacts(framework="trainer"))
-    bodies += resuming.news(history(*bodies), trainer, config())
+    bodies += resuming.new_events(history(*bodies), trainer, config())
     assert only(act(history(*bodies), trainer, config()), do.Tell).alert.ends == bodies[1].key
 
 
@@ -219,6 +224,6 @@ def test_a_record_that_comes_after_the_first_steps_adds_the_source_of_the_resume
     observation = replace(running(facts=ResumeFacts(), resume_step=30), resume_tier="memory")
     assert with_recorded_resume(replace(observation, resume_tier=""), past, config()).resume_step == 32
     observation = with_recorded_resume(observation, past, config())
-    (event,) = observed_events.news(past, observation)
+    (event,) = observed_events.new_events(past, observation)
     assert (event.step, event.tier, event.exact) == (30, "memory", True)
-    assert not observed_events.news(fold(events(event), past), observation)
+    assert not observed_events.new_events(fold(events(event), past), observation)

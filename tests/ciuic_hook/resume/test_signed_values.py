@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.agent.command.checkpoints.ledger import Mailbox
+from ciuic.agent.command.checkpoints.ledger import SharedMemoryLedger
 from ciuic.agent.workers.progress_records import page_directory
-from ciuic_hook.resume.run_context import Job
+from ciuic_hook.resume.run_context import RunContext
 from ciuic_hook.shared.saves.ledger import Settings, mailbox
 from ciuic_hook.shared.training import agreement
 from ciuic_hook.shared.training.agreement import Ranks
@@ -38,10 +38,10 @@ def join(make_starts, monkeypatch):
         monkeypatch.setenv(f"CIUIC_{name}", str(value))
 
     def as_rank(rank, attempt=1):
-        Mailbox(starts.run, attempt, starts.config, f"n{rank}").fill(1)
+        SharedMemoryLedger(starts.run, attempt, starts.config, f"n{rank}").fill(1)
         folder = Path(mailbox(str(page_directory(starts.run, attempt, 1).parent), f"n{rank}"))
         assert stat.S_IMODE((folder / agreement.SECRET).stat().st_mode) == 0o600
-        Job(str(folder), Settings())
+        RunContext(str(folder), Settings())
         return Ranks(rank, 2, "1")
 
     return as_rank

@@ -11,7 +11,7 @@ import pytest
 
 from ciuic.agent.command.checkpoints.ledger import Ledger
 from ciuic.agent.command.checkpoints.protector import CheckpointProtector
-from ciuic_hook.shared.saves.ledger import Entry, Kind, doubt_entry, newest, of_kind, trusted_saves
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, doubt_entry, newest, of_kind, trusted_saves
 from ciuic_hook.shared.saves.protection import stamps
 from ciuic_hook.shared.saves.records import new_record
 from tests.agent.test_protector import SIZE, Script
@@ -195,7 +195,9 @@ def test_a_flushed_snapshot_is_found_in_a_folder_that_the_ledger_does_not_know(t
     start, path = recorded(trials, Kind.STARTED), trials.out / "a/b/c/checkpoint-7"
     path.parent.mkdir(parents=True)
     path.write_text("weights")
-    save = Entry(Kind.SAVED, 1, 1, training=start.training, folder=str(path.parent), path=str(path), step=7)
+    save = LedgerEntry(
+        Kind.SAVED, 1, 1, training=start.training, folder=str(path.parent), path=str(path), step=7
+    )
     save = replace(save, files=stamps(save.folder, [save.path]))
     with full(trials.run.path, trials.out), pytest.raises(OSError, match="quota"):
         Ledger(trials.run).add(save)

@@ -7,13 +7,13 @@ import shutil
 from pathlib import Path
 from unittest.mock import Mock
 
-from ciuic.agent.command.checkpoints.ledger import Mailbox
+from ciuic.agent.command.checkpoints.ledger import SharedMemoryLedger
 from ciuic.agent.command.checkpoints.protector import CheckpointProtector
 from ciuic.agent.workers.progress_records import page_directory
 from ciuic.config import RunConfig
 from ciuic.formats.layout import RunDir
-from ciuic_hook.resume.coordinator import Training
-from ciuic_hook.resume.run_context import Job, in_framework
+from ciuic_hook.resume.coordinator import ResumeCoordinator
+from ciuic_hook.resume.run_context import RunContext, in_framework
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.shared.saves.ledger import Kind, Settings, mailbox
 
@@ -29,7 +29,7 @@ class Trials:
         self.out, self.generation, self.notes, self._patch = folder / "out", 0, [], monkeypatch
         config = RunConfig.model_validate({"job": {"command": ["program"], "workdir": str(folder)}})
         self.memory = page_directory(self.run, 1, 1).parent
-        self.mailbox = Mailbox(self.run, 1, config, "0")
+        self.mailbox = SharedMemoryLedger(self.run, 1, config, "0")
         self.guardian = CheckpointProtector(self.run, (1, 1), config, self.notes.append)
         monkeypatch.setenv("CIUIC_RUN_DIR", str(self.run.path))
         monkeypatch.setenv("CIUIC_ATTEMPT", "1")
@@ -49,16 +49,16 @@ class Trials:
         self.new_process()
 
     def new_process(self):
-        self.job = Job(mailbox(str(self.memory), "0"), Settings())
+        self.job = RunContext(mailbox(str(self.memory), "0"), Settings())
 
     def poll(self):
         self.mailbox.empty()
         self.guardian.watch()
 
-    def begin(self, name, folder=None) -> Training:
+    def begin(self, name, folder=None) -> ResumeCoordinator:
         ranks, folder = self.job.next_ranks(0, 1), str(self.out / str(folder or name))
         start = self.job.entry(Kind.STARTED, framework="trainer", folder=folder, signature=str(name))
-        training = Training(self.job, ranks, choose(self.job, ranks, start, lambda: None), Mock())
+        training = ResumeCoordinator(self.job, ranks, choose(self.job, ranks, start, lambda: None), Mock())
         training.began(training.source.step if training.source else 0)
         return training
 

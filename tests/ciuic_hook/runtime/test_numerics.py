@@ -267,8 +267,8 @@ def test_steps_that_a_scaler_skips_are_counted(job):
 
 
 SWEEP = """
-from ciuic_hook.runtime.numerics import Watch
-Watch._await_restart = lambda _: print("waits for a restart")
+from ciuic_hook.runtime.numerics import NanMonitor
+NanMonitor._await_restart = lambda _: print("waits for a restart")
 watch.trials_may_diverge, kept = True, []
 
 def fresh(width=64):

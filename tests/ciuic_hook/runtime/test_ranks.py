@@ -13,7 +13,7 @@ import pytest
 from ciuic.agent.diagnostics.stacks import by_faulthandler
 from ciuic.formats.protocol.evidence import STACKS
 from ciuic_hook.shared.record import Source
-from ciuic_progress import Phase, WorkerPage
+from ciuic_progress import Phase, ProgressRecord
 
 TORCHRUN = """
 import os, subprocess, sys
@@ -47,7 +47,7 @@ def numbers(job):
 
 
 def agent_page(job):
-    WorkerPage.create(job.ranks / "n-0", rank=0).close()
+    ProgressRecord.create(job.ranks / "n-0", rank=0).close()
     return {"CIUIC_PAGE": str(job.ranks / "n-0"), "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
 
 
@@ -236,7 +236,7 @@ def test_under_a_launcher_each_rank_reports_on_its_own_page(job):
         (Source.PROGRAM, f"n-p{record.pid}") for record in job.records()
     ]
     assert [(page.rank, page.step) for page in map(job.page, job.records())] == [(2, 5), (3, 5)]
-    assert WorkerPage(job.ranks / "n-0").read().phase is Phase.UNKNOWN
+    assert ProgressRecord(job.ranks / "n-0").read().phase is Phase.UNKNOWN
 
 
 def test_behind_a_plain_wrapper_a_rank_keeps_the_agents_page(job):

@@ -19,7 +19,7 @@ from torch.utils.serialization import config
 from ciuic_hook.resume import record_files
 from ciuic_hook.resume.checking import Checker
 from ciuic_hook.resume.recognition import Match
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.shared.verification.result import Outcome, decide
 from ciuic_hook.verification.optimizers import Optimizers
 
@@ -171,7 +171,7 @@ class Part:
     owner: str
 
 
-class Generated(Program):
+class Generated(StateAdapter):
     device = torch.device("cpu")
 
     def __init__(self, parts):

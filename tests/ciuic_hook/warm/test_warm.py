@@ -15,7 +15,7 @@ from ciuic.agent.command.warm_restart import _message, order
 from ciuic.system import files
 from ciuic.system.process_tree import current, descendants, read_table
 from ciuic_hook.shared import warm_protocol
-from ciuic_hook.shared.process_role import _restart_path
+from ciuic_hook.shared.process_role import restart_path
 from ciuic_hook.shared.record import read_records
 from ciuic_hook.shared.saves.ledger import EntryReader, described_program
 from ciuic_hook.warm import pids
@@ -85,7 +85,7 @@ class Rank(HookedJob):
         self.directory = self.folder / f"ranks-{self.generation}"
         self.directory.mkdir()
         variables = f"CIUIC_GENERATION={self.generation}\0CIUIC_RANKS={self.directory}"
-        files.replace_file(Path(_restart_path(str(self.hook), "n")), variables.encode())
+        files.replace_file(Path(restart_path(str(self.hook), "n")), variables.encode())
         order(self.hook, [self.keeper.pid], warm_protocol.START, self.generation)
         return self.trains()
 

@@ -53,9 +53,9 @@ def test_submit_returns_before_the_job_ends_with_the_run_id_on_the_last_line(rec
     assert read_resolved(run.config).run.steps == 7
     assert kinds(run) == ["RunCreated", "AttemptIntended", "AttemptSubmitted"]
     job = Job(run=run, attempt=1)
-    assert not LocalQueue().look([job])[job.key].state.ended
+    assert not LocalQueue().poll([job])[job.key].state.ended
     gate.touch()
-    wait_for(lambda: LocalQueue().look([job])[job.key].state.ended, what="the end")
+    wait_for(lambda: LocalQueue().poll([job])[job.key].state.ended, what="the end")
 
 
 def clients(folder, **scripts):
@@ -252,7 +252,7 @@ def test_the_plot_imports_no_torch(tmp_path):
     program = (
         "import sys; sys.argv[1:] = ['check', sys.argv[1], '--plot', '--json']\n"
         "sys.modules['torch'] = sys.modules['numpy'] = None\n"
-        "from ciuic import main; main()"
+        "from ciuic.cli.main import main; main()"
     )
     done = subprocess.run(
         [sys.executable, "-P", "-c", program, str(recipe)],

@@ -96,7 +96,7 @@ def test_a_running_supervisor_is_not_asked_for(tmp_path):
     lock.release()
     assert (done.returncode, "supervise" in done.stderr) == (0, False)
     job = Job(run=RunDir(path=tmp_path / "runs" / done.stdout.splitlines()[-1]), attempt=1)
-    wait_for(lambda: LocalQueue().look([job])[job.key].state.ended, what="the end of the job")
+    wait_for(lambda: LocalQueue().poll([job])[job.key].state.ended, what="the end of the job")
 
 
 @pytest.mark.parametrize(

@@ -16,13 +16,13 @@ from ciuic.config import read_resolved
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.file import Journal
 from ciuic.formats.protocol.control import Control, read_control, write_control
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.requests import Request, RequestKind, write_request
 from ciuic.states import AgentPhase, ControlPhase, JobState
 from ciuic.supervisor.adapters.executor import ActionExecutor
 from ciuic.supervisor.adapters.journal import JournalWriter
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
 from ciuic.supervisor.view.load import all_left
 from tests.commands import run_ciuic
 from tests.harness.harness import UNMANAGED
@@ -415,9 +415,9 @@ def test_a_state_that_nobody_keeps_true_is_said_with_its_age(harness) -> None:
 
 
 def test_one_look_at_a_run_whose_agents_have_left_calls_it_not_healthy() -> None:
-    left = Beat(node="n1", attempt=1, generation=1, sequence=9, phase=AgentPhase.RUNNING, done_code=75)
+    left = Heartbeat(node="n1", attempt=1, generation=1, sequence=9, phase=AgentPhase.RUNNING, done_code=75)
     stays = replace(left, node="n2", done_code=None)
-    job = JobLook(state=JobState.RUNNING)
+    job = QueueReading(state=JobState.RUNNING)
 
     def seen(*nodes: NodeSeen) -> Observation:
         return Observation(attempt=1, generation=1, job=job, nodes=nodes)

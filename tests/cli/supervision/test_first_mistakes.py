@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.cli.launch.command_warnings import _require_script, _restart_warnings, command_warnings
+from ciuic.cli.launch.command_warnings import command_warnings, require_script, restart_warnings
 from ciuic.cli.launch.settings import load_script
 from ciuic.config import ConfigError, parse
 from ciuic.config.sections.job import Job
@@ -171,9 +171,9 @@ def test_only_a_script_that_is_certainly_missing_is_refused(
     job = Job(command=command.split(), workdir=str(tmp_path), expand_variables=False, **settings)
     if refused:
         with pytest.raises(ConfigError):
-            _require_script(job, "ciuic run")
+            require_script(job, "ciuic run")
     else:
-        _require_script(job, "ciuic run")
+        require_script(job, "ciuic run")
 
 
 def with_slurm(tmp_path, monkeypatch, others, sbatch):
@@ -237,7 +237,7 @@ def test_an_sbatch_script_that_will_not_be_restarted_gets_a_warning(line, warned
     Path("hf.py").write_text("from transformers import Trainer")
     Path("job.sbatch").write_text(f"#!/bin/bash\n#SBATCH -t 5\n{line}\n")
     settings, _ = load_script(Path("job.sbatch"), (), ["plain.py"], ["job.executor=local"])
-    assert ("a failure stops the run" in "".join(_restart_warnings(settings))) == warned
+    assert ("a failure stops the run" in "".join(restart_warnings(settings))) == warned
 
 
 @pytest.mark.parametrize(
@@ -298,4 +298,4 @@ def test_resume_arguments_that_would_find_no_checkpoint_get_a_warning(program, c
     job = {"command": ["python", "train.py"], "workdir": str(Path.cwd())}
     checkpoint = {"resume_args": ["--resume", "{checkpoint}"], "without_resume": "stop", **checkpoint}
     settings = parse({"job": job, "checkpoint": checkpoint}, source="recipe", bases=[])
-    assert ["without foreign_glob" in line for line in _restart_warnings(settings)] == [True] * warned
+    assert ["without foreign_glob" in line for line in restart_warnings(settings)] == [True] * warned

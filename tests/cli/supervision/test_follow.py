@@ -13,7 +13,7 @@ from ciuic.agent.workers.output import NodeLog, WorkerOutput
 from ciuic.cli.launch.script_arguments import arranged
 from ciuic.cli.supervision import terminal as _terminal
 from ciuic.cli.supervision.follow import exit_code
-from ciuic.cli.supervision.log_merge import _ProgramOutput
+from ciuic.cli.supervision.log_merge import ProgramOutput
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.history import AttemptHistory, History
 from ciuic.states import RunState
@@ -238,7 +238,7 @@ def test_nested_bars_leave_only_the_programs_lines(root):
     pipe = WorkerOutput(log, 1, 0)
     pipe._feed(output.getvalue().encode())
     pipe.close_writer(), pipe.close(), log.close()
-    assert [line[:8] for line in _ProgramOutput(run, 1, 0).new().merged] == [
+    assert [line[:8] for line in ProgramOutput(run, 1, 0).new().merged] == [
         "epoch 0\n",
         "epoch 1\n",
         "100%|###",

@@ -12,7 +12,7 @@ from ciuic.agent.workers import spool as writing
 from ciuic.agent.workers.output import NodeLog, WorkerOutput
 from ciuic.agent.workers.spool import Spool
 from ciuic.cli.supervision.delivery import Delivery
-from ciuic.cli.supervision.log_merge import _ProgramOutput
+from ciuic.cli.supervision.log_merge import ProgramOutput
 from ciuic.formats import spool
 from ciuic.formats.journal.events import Judged
 from ciuic.messages import code_of
@@ -207,7 +207,7 @@ def written(run, *pieces, mb_per_hour=0):
         output.drain()
         log.flush()
     output.close_writer(), output.close(), log.close()
-    return _ProgramOutput(run, 1, 0, delivered=True).new()
+    return ProgramOutput(run, 1, 0, delivered=True).new()
 
 
 def delivered(run):
@@ -220,7 +220,7 @@ def test_a_job_without_a_stream_is_followed_in_its_log(root):
     run = bare_run(root)
     log = NodeLog(run.attempt(1).log("0"))
     log.add(1, 0, "old"), log.close()
-    assert _ProgramOutput(run, 1, 0, delivered=True).new().merged == ["old\n"]
+    assert ProgramOutput(run, 1, 0, delivered=True).new().merged == ["old\n"]
 
 
 def test_a_secret_reaches_stdout_through_a_private_file_and_stays_nowhere(root):

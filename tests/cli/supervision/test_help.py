@@ -10,7 +10,7 @@ from rich.cells import cell_len
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from ciuic import application
+from ciuic.cli.main import application
 from ciuic.cli.help import GROUPS, translations
 from tests.commands import run_ciuic
 

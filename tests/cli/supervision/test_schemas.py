@@ -10,7 +10,7 @@ import jsonschema
 import pytest
 import typer
 
-from ciuic import application
+from ciuic.cli.main import application
 from tools.schemas import FOLDER, OUTPUTS, generate
 
 pytestmark = pytest.mark.quick

@@ -71,7 +71,7 @@ git config --system safe.directory '*'
 /opt/conda/bin/python -m venv --without-pip /opt/ciuic
 packages=$(echo /opt/ciuic/lib/python3.*/site-packages)
 /opt/conda/bin/python -c 'import sys; print(f"import site; site.addsitedir({sys.argv[1]!r})")' "$PACKAGES" >"$packages/development.pth"
-{ echo '#!/opt/ciuic/bin/python'; echo 'import sys; from ciuic import main; sys.exit(main())'; } >/opt/ciuic/bin/ciuic
+{ echo '#!/opt/ciuic/bin/python'; echo 'import sys; from ciuic.cli.main import main; sys.exit(main())'; } >/opt/ciuic/bin/ciuic
 chmod 755 /opt/ciuic/bin/ciuic
 ln -s "$VENV"/bin/{py-spy,ninja} /opt/ciuic/bin/
 ln -s "$VENV/share" /opt/ciuic/

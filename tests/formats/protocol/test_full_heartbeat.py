@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, decode, encode
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, decode, encode
 from ciuic.formats.protocol.memory import Forecast, MemoryReport
 from ciuic.formats.protocol.non_finite import WEIGHTS, NonFinite
 from ciuic.formats.protocol.peers import facts_of
 from ciuic.formats.protocol.shortening import INFORMATIVE_HEALTH, NEEDED_HEALTH, PACKED
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.formats.protocol.warm import cold_reason, cold_report
 from ciuic.formats.snapshots.report import Mode, SnapshotReport, snapshot_report
 from ciuic.messages import Message, code_of
@@ -73,7 +73,7 @@ def large_workers(count):
     """Every field is set, and to numbers that compress badly."""
     draw = random.Random(0).randrange
     return tuple(
-        WorkerBeat(
+        WorkerHeartbeat(
             rank=100_000 + index, local_rank=index, pid=draw(2**22), step=10**9 + draw(99), micro_step=draw(99),
             phase=Phase.OPTIMIZER, loss=draw(10**9) / 7, tokens=draw(10**15), idle_s=draw(10**8) / 1000,
             exit_code=-9 if index == 20 else None, exit_age_s=draw(10**6) / 1000, os_state="T", busy=0.99,
@@ -85,7 +85,9 @@ def large_workers(count):
 
 
 def beat_with(**fields):
-    return Beat(node="n" * 40, attempt=99, generation=9, sequence=10**7, phase=AgentPhase.RUNNING, **fields)
+    return Heartbeat(
+        node="n" * 40, attempt=99, generation=9, sequence=10**7, phase=AgentPhase.RUNNING, **fields
+    )
 
 
 def largest(count, text):
@@ -102,13 +104,13 @@ def largest(count, text):
         gpu_faults=(GpuFault(gpu=31, kind=FaultKind.UNUSABLE, detail="x" * 40, age_s=12345.67),) * 4,
         launched=True,
         non_finite=NonFinite(what=WEIGHTS, step=10**9, rank=100_000, training="t" * 32),
-        training=Training(step=10**9, total=10**10, live=True, exited=ranks, awaited=ranks, loss=1 / 3),
+        training=TrainingStatus(step=10**9, total=10**10, live=True, exited=ranks, awaited=ranks, loss=1 / 3),
     )
 
 
 def ordinary(count):
     workers = tuple(
-        WorkerBeat(
+        WorkerHeartbeat(
             rank=rank, local_rank=rank, pid=1234567, step=12001, phase=Phase.BACKWARD, loss=7 / 3, tokens=10**10,
             idle_s=0.123, spent=SPENT, details=DETAILS,
         )

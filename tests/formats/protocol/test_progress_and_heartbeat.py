@@ -10,14 +10,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ciuic.formats.protocol.heartbeat import SIZE, Beat, BeatFile, WorkerBeat, decode, encode, read_beat
+from ciuic.formats.protocol.heartbeat import (
+    SIZE,
+    Heartbeat,
+    HeartbeatFile,
+    WorkerHeartbeat,
+    decode,
+    encode,
+    read_beat,
+)
 from ciuic.states import AgentPhase, Phase
-from ciuic_progress import NullPage, WorkerPage
+from ciuic_progress import NullPage, ProgressRecord
 
 
 def test_a_mark_is_seen_through_another_mapping(tmp_path: Path) -> None:
-    agent = WorkerPage.create(tmp_path / "page", rank=3)
-    worker = WorkerPage(tmp_path / "page")
+    agent = ProgressRecord.create(tmp_path / "page", rank=3)
+    worker = ProgressRecord(tmp_path / "page")
     worker.mark(step=7, micro_step=2, phase=Phase.BACKWARD)
     worker.report(loss=1.5, tokens=4096)
     seen = agent.read()
@@ -27,7 +35,7 @@ def test_a_mark_is_seen_through_another_mapping(tmp_path: Path) -> None:
 
 
 def test_another_program_marks_with_three_lines(tmp_path: Path) -> None:
-    page = WorkerPage.create(tmp_path / "page", rank=0)
+    page = ProgressRecord.create(tmp_path / "page", rank=0)
     program = (
         "from ciuic_progress import page_from_environment\n"
         "from ciuic.states import Phase\n"
@@ -45,7 +53,7 @@ def test_another_program_marks_with_three_lines(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["boom", "错误" * 5000, '"\\\n\x00' * 2000, "\udcff" * 900, ""])
 def test_an_exception_fits_and_keeps_its_end(tmp_path: Path, text: str) -> None:
-    page = WorkerPage.create(tmp_path / "page", rank=0)
+    page = ProgressRecord.create(tmp_path / "page", rank=0)
     page.exception("ValueError", text)
     seen = page.read().exception
     assert seen is not None
@@ -54,8 +62,8 @@ def test_an_exception_fits_and_keeps_its_end(tmp_path: Path, text: str) -> None:
 
 
 def test_orders_reach_the_worker_and_their_number_moves(tmp_path: Path) -> None:
-    agent = WorkerPage.create(tmp_path / "page", rank=0)
-    worker = WorkerPage(tmp_path / "page")
+    agent = ProgressRecord.create(tmp_path / "page", rank=0)
+    worker = ProgressRecord(tmp_path / "page")
     before = worker.orders_sequence()
     agent.give_orders({"hot": {"log_level": "debug"}, "orders": []})
     assert worker.orders_sequence() != before
@@ -72,25 +80,25 @@ def test_without_an_agent_nothing_happens() -> None:
 def test_a_foreign_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "page").write_bytes(bytes(4096))
     with pytest.raises(ValueError, match="not a worker page"):
-        WorkerPage(tmp_path / "page")
+        ProgressRecord(tmp_path / "page")
 
 
-def _beat(**changes: object) -> Beat:
+def _beat(**changes: object) -> Heartbeat:
     base: dict[str, object] = {
         "node": "n1",
         "attempt": 1,
         "generation": 2,
         "sequence": 9,
         "phase": AgentPhase.RUNNING,
-        "workers": (WorkerBeat(rank=0, local_rank=0, pid=12, step=3, phase=Phase.SAVE, loss=2.0),),
+        "workers": (WorkerHeartbeat(rank=0, local_rank=0, pid=12, step=3, phase=Phase.SAVE, loss=2.0),),
         "notes": ("显存检查已跳过",),
         "usual": {"save": 1.5},
     }
-    return Beat(**(base | changes))  # type: ignore[arg-type]
+    return Heartbeat(**(base | changes))  # type: ignore[arg-type]
 
 
 def test_a_beat_survives_the_round_trip(tmp_path: Path) -> None:
-    file = BeatFile(tmp_path / "beats" / "n1")
+    file = HeartbeatFile(tmp_path / "beats" / "n1")
     file.write(_beat())
     assert read_beat(tmp_path / "beats" / "n1") == _beat()
     assert (tmp_path / "beats" / "n1").stat().st_size == SIZE
@@ -99,7 +107,7 @@ def test_a_beat_survives_the_round_trip(tmp_path: Path) -> None:
 
 
 def test_a_loss_that_is_not_finite_still_makes_a_beat() -> None:
-    worker = WorkerBeat(rank=0, local_rank=0, pid=1, loss=math.inf)
+    worker = WorkerHeartbeat(rank=0, local_rank=0, pid=1, loss=math.inf)
     found = decode(encode(_beat(workers=(worker,))))
     assert found is not None
     assert math.isnan(found.workers[0].loss)
@@ -116,7 +124,7 @@ def test_a_torn_or_damaged_beat_is_none_or_the_same(place: int, change: int) -> 
 
 def test_thirty_two_workers_fit_and_too_long_notes_give_way() -> None:
     workers = tuple(
-        WorkerBeat(
+        WorkerHeartbeat(
             rank=100_000 + index, local_rank=index, pid=4_000_000, step=10**9, tokens=10**15, idle_s=12345.678
         )
         for index in range(32)
@@ -134,7 +142,7 @@ def test_thirty_two_workers_fit_and_too_long_notes_give_way() -> None:
 def test_a_page_tells_where_the_time_went(tmp_path: Path, monkeypatch) -> None:
     now_ns = 10**9
     monkeypatch.setattr("ciuic_progress.monotonic_ns", lambda: now_ns)
-    page = WorkerPage.create(tmp_path / "page", rank=0)
+    page = ProgressRecord.create(tmp_path / "page", rank=0)
     page.started()
     for step in range(3):
         page.mark(step=step, phase=Phase.DATA)
@@ -155,7 +163,7 @@ def test_a_page_tells_where_the_time_went(tmp_path: Path, monkeypatch) -> None:
 def test_progress_fits_a_beat_when_times_do_not() -> None:
     spent = {"data": 0.12345, "forward": 0.12345, "backward": 0.12345, "optimizer": 0.12345, "wait": 0.12345}
     workers = tuple(
-        WorkerBeat(rank=rank, local_rank=rank, pid=rank, step=9, spent=spent) for rank in range(28)
+        WorkerHeartbeat(rank=rank, local_rank=rank, pid=rank, step=9, spent=spent) for rank in range(28)
     )
     seen = decode(encode(beat_of(workers)))
     assert seen is not None
@@ -165,13 +173,13 @@ def test_progress_fits_a_beat_when_times_do_not() -> None:
     assert few.workers[0].spent == spent
 
 
-def beat_of(workers: tuple[WorkerBeat, ...]) -> Beat:
-    return Beat(node="n", attempt=1, generation=1, sequence=1, phase=AgentPhase.RUNNING, workers=workers)
+def beat_of(workers: tuple[WorkerHeartbeat, ...]) -> Heartbeat:
+    return Heartbeat(node="n", attempt=1, generation=1, sequence=1, phase=AgentPhase.RUNNING, workers=workers)
 
 
 def test_every_region_of_the_page_has_a_place_of_its_own(tmp_path: Path) -> None:
     """All that a worker and its agent write at once is read as it was written, the longest texts included."""
-    page = WorkerPage.create(tmp_path / "page", rank=3)
+    page = ProgressRecord.create(tmp_path / "page", rank=3)
     for phase in Phase:
         page.mark(step=7, phase=phase, micro_step=2)
     page.waited(5)

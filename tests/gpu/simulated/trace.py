@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 from tests.gpu.device import REPOSITORY, TRACE
 
 _PLUMBING = (
@@ -43,7 +43,7 @@ def site():
 
 
 def follow_progress():
-    mark, enter = WorkerPage.mark, WorkerPage.enter
+    mark, enter = ProgressRecord.mark, ProgressRecord.enter
 
     def noted_mark(page, *, step, phase, **more):
         _position.update(step=step, phase=phase.name.lower())
@@ -53,4 +53,4 @@ def follow_progress():
         _position.update(phase=phase.name.lower())
         return enter(page, phase, *rest, **more)
 
-    WorkerPage.mark, WorkerPage.enter = noted_mark, noted_enter
+    ProgressRecord.mark, ProgressRecord.enter = noted_mark, noted_enter

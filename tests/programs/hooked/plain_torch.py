@@ -11,7 +11,7 @@ import torch
 from torch._dynamo.testing import CompileCounter
 
 from ciuic_hook.shared.record import read_records
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 warnings.simplefilter("error", UserWarning)
 seen = {}
@@ -29,7 +29,7 @@ def train(model, step):
 model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.ReLU())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 seen["before"] = records()[0].source
-page = WorkerPage(Path(records()[0].page))
+page = ProgressRecord(Path(records()[0].page))
 train(model, optimizer.step)
 seen["after"] = records()[0].source
 

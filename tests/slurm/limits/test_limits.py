@@ -174,7 +174,7 @@ def test_small_defaults_are_warned_of(job, warnings):
 
 @pytest.fixture
 def load(tmp_path, monkeypatch):
-    monkeypatch.setattr("ciuic.cli.launch.settings.Patience", lambda _: slurm())
+    monkeypatch.setattr("ciuic.cli.launch.settings.QueryDeadline", lambda _: slurm())
 
     def job_of(*lines, **variables):
         for name, value in variables.items():

@@ -108,17 +108,17 @@ def test_a_word_that_is_cut_or_new_is_looked_up_in_json():
     sample = ok((KEPT / "squeue-25.11.json").read_text())
     for word in ("FLAG_OF_TOMORROW", "COMPLETININVALID"):
         clients = Json(squeue=ok(f"12|{word}|None|n[1-2]|deep-1|{TAG}"), json=sample)
-        assert SlurmQueue(clients).look([JOB])[JOB.key].state is JobState.RUNNING
+        assert SlurmQueue(clients).poll([JOB])[JOB.key].state is JobState.RUNNING
     clients = Json(squeue=ok(), scontrol=ok("JobId=12 JobStatus=odd"), json=sample)
-    assert SlurmQueue(clients).look([JOB])[JOB.key].state is JobState.RUNNING
+    assert SlurmQueue(clients).poll([JOB])[JOB.key].state is JobState.RUNNING
 
 
 def test_json_is_not_asked_for_what_text_tells():
     clients = Json(squeue=ok(f"12|RUNNING|None|n[1-2]|deep-1|{TAG}"), json=ok("{}"))
-    assert SlurmQueue(clients).look([JOB])[JOB.key].state is JobState.RUNNING
+    assert SlurmQueue(clients).poll([JOB])[JOB.key].state is JobState.RUNNING
     assert not [command for command in clients.asked if "--json" in command]
 
 
 def test_without_json_an_unknown_word_stays_unknown():
     clients = Json(squeue=ok(f"12|FLAG_OF_TOMORROW|None|n1|deep-1|{TAG}"), json=None)
-    assert SlurmQueue(clients).look([JOB])[JOB.key].state is JobState.UNKNOWN
+    assert SlurmQueue(clients).poll([JOB])[JOB.key].state is JobState.UNKNOWN

@@ -14,7 +14,7 @@ from ciuic.slurm.scheduler.job_states import Row, state_of
 from ciuic.slurm.scheduler.nodes import parse_sinfo
 from ciuic.slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
 from ciuic.slurm.scheduler.squeue import Answer, ask, parse_sacct, parse_scontrol, parse_squeue
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.slurm.submission.submit import classify
 from ciuic.states import JobState
 from ciuic.system.files import FileLock
@@ -156,7 +156,7 @@ OTHER = "JobId=12 JobName=somebody-else JobState=RUNNING Reason=None"
     ],
 )
 def test_slurm_is_believed_only_when_it_answers(answers, state):
-    assert SlurmQueue(Clients(**answers)).look([JOB])[JOB.key].state is state
+    assert SlurmQueue(Clients(**answers)).poll([JOB])[JOB.key].state is state
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_slurm_is_believed_only_when_it_answers(answers, state):
 )
 def test_a_forgotten_job_is_accountings_to_tell(sacct, state, said):
     clients = Clients(squeue=ok(), scontrol=FORGOTTEN, sacct=sacct)
-    seen = SlurmQueue(clients).look([JOB])[JOB.key]
+    seen = SlurmQueue(clients).poll([JOB])[JOB.key]
     assert seen.state is state
     assert seen.reason == said
 
@@ -212,7 +212,7 @@ def test_the_node_that_ended_a_job_is_named_though_it_is_back():
     )
     nodes = ok("n1|idle|main*|none\nn2|idle|main*|none")
     clients = Clients(squeue=ok("12|NODE_FAIL|NodeDown|n[1-2]|deep-1|x"), scontrol=show, sinfo=nodes)
-    assert SlurmQueue(clients).look([JOB])[JOB.key].dead == ("n2",)
+    assert SlurmQueue(clients).poll([JOB])[JOB.key].dead == ("n2",)
 
 
 def test_cancelling_escalates():
@@ -244,9 +244,9 @@ def test_one_command_waits_for_slurm_once_whatever_it_asks():
         now[0] += min(timeout_s, 3.0)
         return None if timeout_s < 4 else ok("12|RUNNING|None|n1|deep-1|x")
 
-    patience = Patience(5.0, ask=silent, clock=lambda: now[0])
+    patience = QueryDeadline(5.0, ask=silent, clock=lambda: now[0])
     for _ in range(4):  # four runs
-        assert SlurmQueue(patience).look([JOB])[JOB.key].state is JobState.RUNNING
+        assert SlurmQueue(patience).poll([JOB])[JOB.key].state is JobState.RUNNING
     assert patience.silent == ""
     patience(["scontrol", "show"])
     patience(["sacct"])
@@ -255,7 +255,7 @@ def test_one_command_waits_for_slurm_once_whatever_it_asks():
 
 
 def test_a_client_that_tries_for_ever_is_ended(tmp_path):
-    assert Patience(1.0)(["sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep infinity"]) is None
+    assert QueryDeadline(1.0)(["sh", "-c", f"echo $$ > {tmp_path}/pid; exec sleep infinity"]) is None
     pid = (tmp_path / "pid").read_text().strip()
     assert not Path(f"/proc/{pid}").exists()
 
@@ -263,7 +263,7 @@ def test_a_client_that_tries_for_ever_is_ended(tmp_path):
 def test_a_job_that_got_in_twice_is_seen_and_cancelled_whole():
     rows = "12|COMPLETED|None|n1|deep-1|ciuic:deep-1:a0001\n13|PENDING|Dependency||deep-1|ciuic:deep-1:a0001\n14|RUNNING|None|n2|o|x"
     clients = Clients(squeue=ok(rows), scancel=ok())
-    assert SlurmQueue(clients).look([JOB])[JOB.key].job_id == "13"
+    assert SlurmQueue(clients).poll([JOB])[JOB.key].job_id == "13"
     SlurmQueue(clients).cancel(JOB, force=False)
     assert clients.asked[-1] == ["scancel", "12", "13"]
 
@@ -280,7 +280,7 @@ def test_a_job_that_got_in_twice_is_seen_and_cancelled_whole():
 def test_of_an_ending_job_the_nodes_that_answer_nobody_are_told(sinfo, dead):
     rows = "12|COMPLETING|None|n[1-2]|deep-1|ciuic:deep-1:a0001"
     clients = Clients(squeue=ok(rows), **({"sinfo": ok(sinfo)} if sinfo else {}))
-    seen = SlurmQueue(clients).look([JOB])[JOB.key]
+    seen = SlurmQueue(clients).poll([JOB])[JOB.key]
     assert (seen.state, seen.nodes, seen.dead) == (JobState.ENDING, ("n1", "n2"), dead)
 
 
@@ -300,7 +300,7 @@ def test_slurm_itself_cancels_a_job_whose_prolog_failed(run, reason, had_agent, 
     nodes = ok(f"n1|idle|main*|none\nn2|drained|main*|{reason}")
     clients = Clients(squeue=ok(row), scontrol=show, sinfo=nodes)
     job = Job(run=run, attempt=1, job_id="12")
-    seen = SlurmQueue(clients).look([job])[job.key]
+    seen = SlurmQueue(clients).poll([job])[job.key]
     assert seen.state is state
     assert seen.failed == (("n2",) if state is JobState.ENDED_FAILED else ())
 
@@ -358,7 +358,7 @@ def run(tmp_path):
 
 def local_state(run):
     job = Job(run=run, attempt=1)
-    return LocalQueue().look([job])[job.key].state
+    return LocalQueue().poll([job])[job.key].state
 
 
 def test_a_local_job_lives_by_its_locks(run):
@@ -414,7 +414,7 @@ def test_a_squeue_without_configuration_says_what_is_missing(monkeypatch, conf, 
     if conf:
         monkeypatch.setenv("SLURM_CONF", conf)
     said = "squeue: error: fetch_config: DNS SRV lookup failed\nsqueue: fatal: Could not establish a configuration source\n"
-    seen = SlurmQueue(Clients(squeue=failed(said))).look([JOB])[JOB.key]
+    seen = SlurmQueue(Clients(squeue=failed(said))).poll([JOB])[JOB.key]
     assert seen.state is JobState.UNKNOWN
     assert seen.reason.startswith("squeue gave no answer: fatal: Could not establish a configuration source")
     assert (seen.reason == Coded("scheduler.slurm_conf_unset")) is hinted

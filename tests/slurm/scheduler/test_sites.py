@@ -9,7 +9,7 @@ import pytest
 from ciuic.agent.command.sbatch.steps import user_steps
 from ciuic.slurm.scheduler import nodes, squeue
 from ciuic.slurm.scheduler.queue import SlurmQueue
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.states import JobState
 from tests.codes import has
 from tests.slurm.scheduler.test_queue import JOB, Clients, ok
@@ -21,7 +21,7 @@ def test_every_query_includes_hidden_partitions(tmp_path: Path) -> None:
     clients = Clients(
         squeue=ok("12|NEW_FLAG|None|n1|deep-1|x"), scontrol=ok(ENDED.format("NEW_FLAG", "None"))
     )
-    SlurmQueue(clients).look([JOB])
+    SlurmQueue(clients).poll([JOB])
     squeue.show_job("12", clients)
     nodes.list_nodes(names=["n1"], ask=clients)
     nodes.keep_facts(["n1"], tmp_path / "facts", clients)
@@ -40,8 +40,8 @@ def test_a_throttled_request_is_told_from_a_silent_controller(tmp_path: Path, mo
     client.write_text("#!/bin/sh\necho 'squeue: RPC rate limited 1 time(s). Sleeping.' >&2\nexec sleep 60\n")
     client.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    patience = Patience(2.0)
-    seen = SlurmQueue(patience).look([JOB])[JOB.key]
+    patience = QueryDeadline(2.0)
+    seen = SlurmQueue(patience).poll([JOB])[JOB.key]
     patience(["sinfo"])
     assert seen.state is JobState.UNKNOWN
     assert has(seen.reason, "interruptions.throttled")
@@ -57,7 +57,7 @@ def test_requests_do_not_grow_with_the_number_of_ending_jobs_or_repeat_for_ended
         sinfo=ok("n2|completing*|main|none\nn3|completing|main|none"),
     )
     queue = SlurmQueue(clients)
-    first, second = queue.look(jobs), queue.look(jobs)
+    first, second = queue.poll(jobs), queue.poll(jobs)
     assert first == second
     assert [first[job.key].dead for job in jobs[1:3]] == [("n2",), ()]
     assert [command[0] for command in clients.asked] == ["squeue", "sinfo", "scontrol", "squeue", "sinfo"]

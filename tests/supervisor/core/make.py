@@ -7,9 +7,9 @@ from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.protocol.control import Control
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
 
 NOW = 10_000.0
 
@@ -51,15 +51,15 @@ def failure(**changes) -> ev.Judged:
     return replace(base, **changes)
 
 
-def worker(rank: int, **changes) -> WorkerBeat:
+def worker(rank: int, **changes) -> WorkerHeartbeat:
     return replace(
-        WorkerBeat(rank=rank, local_rank=0, pid=100 + rank, step=10, phase=Phase.FORWARD, idle_s=0.2),
+        WorkerHeartbeat(rank=rank, local_rank=0, pid=100 + rank, step=10, phase=Phase.FORWARD, idle_s=0.2),
         **changes,
     )
 
 
 def node(
-    number: int, *workers: WorkerBeat, silent_s: float = 0.4, alive: bool | None = None, **beat
+    number: int, *workers: WorkerHeartbeat, silent_s: float = 0.4, alive: bool | None = None, **beat
 ) -> NodeSeen:
     values = {
         "node": f"n{number}",
@@ -72,7 +72,7 @@ def node(
         "port": 4000,
         "workers": workers or (worker(number),),
     }
-    return NodeSeen(node=f"n{number}", beat=Beat(**(values | beat)), silent_s=silent_s, alive=alive)
+    return NodeSeen(node=f"n{number}", beat=Heartbeat(**(values | beat)), silent_s=silent_s, alive=alive)
 
 
 def bare(number: int, **beat) -> NodeSeen:
@@ -89,7 +89,7 @@ def seen(*nodes: NodeSeen, **changes) -> Observation:
     base = Observation(
         attempt=1,
         generation=1,
-        job=JobLook(state=JobState.RUNNING, job_id="77"),
+        job=QueueReading(state=JobState.RUNNING, job_id="77"),
         control=control(),
         claim_job="77",
         members=("n0", "n1"),

@@ -8,14 +8,14 @@ from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.replay import fold
 from ciuic.supervisor.core.alerting.digest import digests
 from ciuic.supervisor.core.model.goodput import lost_time
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.supervisor.core.policy.observed_events import recovered
 from tests.supervisor.core.make import failure, node, seen, worker
 from tests.supervisor.dashboard.scenes import history_of
 from tests.supervisor.runs import config_of
 
 START = 1000.0
-SAVED = CheckpointLook(step=80, attempt=1, generation=1, path="p")
+SAVED = CheckpointReading(step=80, attempt=1, generation=1, path="p")
 ENDED = (120, ev.AttemptEnded(attempt=1, job_state="ended-failed", reason=""))
 FAILED = (130, ev.StateChanged(state="failed", reason=""))
 RESTARTED = [

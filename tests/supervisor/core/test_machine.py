@@ -132,7 +132,7 @@ class Runs(RuleBasedStateMachine):
     @invariant()
     def the_state_can_be_told(self) -> None:
         if hasattr(self, "world"):
-            facts = status_of(self.world.history, *self.world.look(), self.world.config, self.world.wall)
+            facts = status_of(self.world.history, *self.world.poll(), self.world.config, self.world.wall)
             assert facts["ettr"] is None or 0 <= facts["ettr"] <= 1
 
     def teardown(self) -> None:

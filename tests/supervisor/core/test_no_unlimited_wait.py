@@ -10,7 +10,7 @@ from ciuic.formats.journal import events as ev
 from ciuic.formats.protocol.requests import RequestKind
 from ciuic.states import AgentPhase, JobState, Phase, Source, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen
+from ciuic.supervisor.core.model.observation import NodeSeen, QueueReading
 from ciuic.supervisor.core.policy import suspensions
 from tests.matrix import cases
 from tests.supervisor.core import make
@@ -23,7 +23,7 @@ RANKS = ("none", "idle", "stopped", *CODES)
 AGENTS = ("reports", "frozen", "dead", "left")
 NODES = [("absent", "none"), *product(AGENTS, RANKS)]
 JOBS = (JobState.RUNNING, JobState.ENDING, JobState.UNKNOWN, JobState.GONE, JobState.PENDING, JobState.HELD)
-SUSPENDED = JobLook(state=JobState.HELD, job_id="77", reason="SUSPENDED")
+SUSPENDED = QueueReading(state=JobState.HELD, job_id="77", reason="SUSPENDED")
 PLACES = [
     ("local", JobState.RUNNING),
     *product(["platform"], (JobState.RUNNING, JobState.PENDING)),
@@ -55,7 +55,7 @@ class Frozen(World):
             *(self._node(number, *state) for number, state in enumerate(self.nodes)),
             job=SUSPENDED
             if self.job_state == "suspended"
-            else JobLook(state=self.job_state, job_id="77", age_s=unanswered_s),
+            else QueueReading(state=self.job_state, job_id="77", age_s=unanswered_s),
             control=self.control,
             attempt=self.control.attempt,
             generation=self.control.generation,
@@ -104,8 +104,8 @@ def outcome(config, asked, job_state, nodes):
     for _ in range(8):
         world.age_s += DAY
         world.now += DAY
-        observation, verdict = world.look()
-        for event in suspensions.news(world.history, observation, world.now):
+        observation, verdict = world.poll()
+        for event in suspensions.new_events(world.history, observation, world.now):
             world.append(event)
         if verdict.kind in {VerdictKind.HEALTHY, VerdictKind.STARTING} and world.age_s == DAY:
             return f"{verdict.kind}: {verdict.reason}"

@@ -24,11 +24,11 @@ from ciuic.messages import code_of
 from ciuic.states import ControlPhase, JobState
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.observation import Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement, plain
 from ciuic.supervisor.core.policy import notices
 from ciuic.supervisor.core.policy.decide import decide
-from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.core.policy.observed_events import new_events, recovered
 from tests.codes import outline
 from tests.supervisor.core.world import small_config
 
@@ -91,7 +91,7 @@ class Scenario:
         self.history = apply(self.history, event)
 
     def tick(self):
-        for body in news(self.history, self.observation):
+        for body in new_events(self.history, self.observation):
             self.add(body)
         for body in notices.over(self.history, self.observation, self.config):
             self.add(body)
@@ -133,7 +133,7 @@ class Scenario:
                 self.observation = Observation(
                     attempt=action.attempt,
                     generation=1,
-                    job=JobLook(state=JobState.PENDING, job_id="78"),
+                    job=QueueReading(state=JobState.PENDING, job_id="78"),
                     control=Control(attempt=action.attempt, generation=1, phase=ControlPhase.PREPARE),
                 )
             case do.Prepare():

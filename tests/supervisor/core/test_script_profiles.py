@@ -6,7 +6,7 @@ import pytest
 
 from ciuic.config import RunConfig
 from ciuic.formats.journal import events as ev
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import Phase, Source, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.actions import PassOn
@@ -18,7 +18,7 @@ STILL = {VerdictKind.STALLED, VerdictKind.HUNG}
 
 
 def observed(*workers):
-    beat = {"capabilities": ("profiles",), "training": Training(live=True, ranks=1, stepping=True)}
+    beat = {"capabilities": ("profiles",), "training": TrainingStatus(live=True, ranks=1, stepping=True)}
     return seen(*(node(item.rank, item, **beat) for item in workers), watched_s=1e5)
 
 

@@ -13,7 +13,7 @@ from ciuic.formats.protocol.times import TIMES
 from ciuic.supervisor.core.alerting.failures import recovered
 from ciuic.supervisor.core.model.dating import dated
 from ciuic.supervisor.core.model.goodput import lost_time, seconds_lost
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.supervisor.report.facts import attempt_facts
 from ciuic.supervisor.report.timeline import stretches
 from ciuic.supervisor.view.timeline import story
@@ -32,7 +32,7 @@ def journal(*timed: tuple[float, ev.Body]) -> list[ev.Event]:
 def recorded_late(skew: float, *, beat_at: float = NOW, watched_s: float = 0.0) -> list[ev.Event]:
     """The job started 600 s before the beat, trained from 590 s, saved at 300 s and crashed at 50 s before it."""
     times = {"at": beat_at + skew, "started": 600.0, "begun": 590.0, "stepped": 589.0, "first_step": 0}
-    saved = CheckpointLook(step=5, attempt=1, generation=1, path="p", saved_at=(beat_at + skew - 300,))
+    saved = CheckpointReading(step=5, attempt=1, generation=1, path="p", saved_at=(beat_at + skew - 300,))
     beat = replace(node(0, silent_s=0.0, health={TIMES: times}), moved=bool(watched_s))
     observation = seen(beat, checkpoint=saved, watched_s=watched_s)
     events = journal()

@@ -13,19 +13,19 @@ from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import apply, fold
 from ciuic.formats.protocol.control import Control, Order, OrderKind
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat
 from ciuic.formats.protocol.requests import Request, RequestKind
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, RunState, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.metrics_window import Curve, Row
-from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import CheckpointReading, NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy import notices
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.dumps import carried_out
-from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.core.policy.observed_events import new_events, recovered
 from tests.supervisor.core import make
 
 SAVE_EVERY = 4
@@ -65,7 +65,7 @@ def alerts_for(past, observation=None, config=None):
 def submission_alert(reason):
     failed = ev.SubmitFailed(attempt=1, reason=reason, permanent=False)
     past = fold(make.events(*make.BEGUN[:2], failed, failed, failed))
-    [alert] = alerts_for(past, Observation(attempt=1, generation=0, job=JobLook(state=JobState.GONE)))
+    [alert] = alerts_for(past, Observation(attempt=1, generation=0, job=QueueReading(state=JobState.GONE)))
     return alert
 
 
@@ -417,7 +417,7 @@ class World:
         if self.checkpoint:
             step, by, start = self.checkpoint
             older = tuple(sorted(set(self.saved) - {step}, reverse=True)[:4])
-            checkpoint = CheckpointLook(step=step, attempt=by, generation=start, path="c", older=older)
+            checkpoint = CheckpointReading(step=step, attempt=by, generation=start, path="c", older=older)
         return Observation(
             attempt=attempt,
             generation=generation,
@@ -432,28 +432,28 @@ class World:
             checkpoint=checkpoint,
             requests=tuple(self.requests.values()),
             usual={"backward": 0.5},
-            curve=self.curve.look(
+            curve=self.curve.poll(
                 slow_s=self.config.monitor.slow_s, sigma=self.config.monitor.spike_sigma, least_scale=1.0
             ),
             watched_s=self.now - self._since,
             running_s=self.now - self._running_since if self._running_since else 0.0,
         )
 
-    def _job_look(self, job: Job | None) -> JobLook:
+    def _job_look(self, job: Job | None) -> QueueReading:
         if self.queue_silent:
-            return JobLook(state=JobState.UNKNOWN, reason="squeue gave no answer", age_s=120.0)
+            return QueueReading(state=JobState.UNKNOWN, reason="squeue gave no answer", age_s=120.0)
         attempt = self.control.attempt if self.control else 0
         state = job.state if job and self._shown(job.attempt) else None
         if self.queue_lag:
             asked = self.now - self.queue_lag
             if asked <= self._told.get(attempt, 0.0):  # an answer from before does not count
-                return JobLook(state=JobState.UNKNOWN, reason="Slurm has not answered yet")
+                return QueueReading(state=JobState.UNKNOWN, reason="Slurm has not answered yet")
             state = next((states.get(attempt) for at, states in reversed(self._past) if at <= asked), None)
         if state is None and self.now - self._told.get(attempt, -100.0) < 30.0:  # it may not show yet
-            return JobLook(state=JobState.UNKNOWN, reason="not in the queue (yet)")
+            return QueueReading(state=JobState.UNKNOWN, reason="not in the queue (yet)")
         if state is None:
-            return JobLook(state=JobState.GONE, reason="no job with the attempt's tag")
-        return JobLook(state=state, job_id=str(100 + attempt), nodes=self._left_in(job))
+            return QueueReading(state=JobState.GONE, reason="no job with the attempt's tag")
+        return QueueReading(state=state, job_id=str(100 + attempt), nodes=self._left_in(job))
 
     def _left_in(self, job: Job | None) -> tuple[str, ...]:
         after = self.takes_out_after
@@ -473,7 +473,7 @@ class World:
             self._pulse[key] = (node.sequence, self.now)
             moved = self.now
         workers = () if node.worker is None else (self._worker_beat(node.worker),)
-        beat = Beat(
+        beat = Heartbeat(
             node=node.name,
             attempt=job.attempt,
             generation=node.generation,
@@ -492,8 +492,8 @@ class World:
         mine = self.control is not None and self.control.attempt == job.attempt
         return tuple(order.id for order in self.control.orders) if self.control and mine else ()
 
-    def _worker_beat(self, worker: Worker) -> WorkerBeat:
-        return WorkerBeat(
+    def _worker_beat(self, worker: Worker) -> WorkerHeartbeat:
+        return WorkerHeartbeat(
             rank=worker.rank,
             local_rank=0,
             pid=9,
@@ -509,14 +509,14 @@ class World:
     def wall(self) -> float:
         return self.now + self.skew
 
-    def look(self) -> tuple[Observation, Verdict]:
+    def poll(self) -> tuple[Observation, Verdict]:
         observation = self.observe()
         return observation, judge(observation, self.history, self.config, self.wall)
 
     def tick(self) -> tuple[do.Action, ...]:
         """One round, as the daemon does it. Raises KilledError when it is the supervisor's time."""
         observation = self.observe()
-        for body in news(self.history, observation):
+        for body in new_events(self.history, observation):
             self.append(body)
         for order in observation.control.orders if observation.control else ():
             asked = order.kind == OrderKind.DUMP and order.id not in self.history.dumps
@@ -748,7 +748,7 @@ class World:
 
 def training(world: World) -> bool:
     """Every worker has done a step of the newest generation."""
-    return world.look()[1].kind is VerdictKind.HEALTHY
+    return world.poll()[1].kind is VerdictKind.HEALTHY
 
 
 def fold_of(found: list[ev.Event]) -> History:

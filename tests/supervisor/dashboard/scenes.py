@@ -11,15 +11,15 @@ from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.layout import Root
 from ciuic.formats.protocol.control import Control
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat
 from ciuic.formats.protocol.speed import Details
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
-from ciuic.supervisor.dashboard.auth import Door, Place
-from ciuic.supervisor.dashboard.publisher import Painter
+from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
+from ciuic.supervisor.dashboard.auth import Authenticator, Place
+from ciuic.supervisor.dashboard.publisher import DashboardPublisher
 from ciuic.supervisor.dashboard.server import Server
-from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.last_poll import PollResult, RunSeen
 from tests.ports import free_port
 from tests.supervisor.runs import config_of
 
@@ -55,7 +55,7 @@ def look_at(
     observation = Observation(
         attempt=1,
         generation=1,
-        job=JobLook(state=JobState.RUNNING, job_id="77"),
+        job=QueueReading(state=JobState.RUNNING, job_id="77"),
         claim_job="77",
         control=Control(attempt=1, generation=1, phase=ControlPhase.PREPARE),
         members=tuple(item.node for item in seen),
@@ -66,7 +66,7 @@ def look_at(
         running_s=600.0,
     )
     verdict = judge(observation, told, config, now)
-    shown = Shown(at=now, observation=observation, verdict=verdict, actions=(), config=config)
+    shown = PollResult(at=now, observation=observation, verdict=verdict, actions=(), config=config)
     return RunSeen(run=run, history=told, shown=shown)
 
 
@@ -86,7 +86,7 @@ def bars(view) -> dict[str, dict[str, float]]:
 
 def _node(number: int, size: int, step: int, odd: dict[int, dict]) -> NodeSeen:
     workers = tuple(
-        WorkerBeat(
+        WorkerHeartbeat(
             **{
                 "rank": rank,
                 "local_rank": rank % size,
@@ -99,7 +99,7 @@ def _node(number: int, size: int, step: int, odd: dict[int, dict]) -> NodeSeen:
         )
         for rank in range(number * size, (number + 1) * size)
     )
-    beat = Beat(
+    beat = Heartbeat(
         node=f"n{number}", attempt=1, generation=1, sequence=9, phase=AgentPhase.RUNNING, workers=workers
     )
     return NodeSeen(node=f"n{number}", beat=beat, silent_s=0.4)
@@ -110,10 +110,10 @@ def page_of(root: Root, runs, *, host: str = "127.0.0.1", port: int = 0):
     """A page over what `runs()` gives, and its port; as after a round of the supervisor."""
     said = []
     place = Place(host=host, port=port or free_port(), token=TOKEN)
-    page = Server(place, Painter(root, runs, said.append))
-    page.painter.ticked()
+    page = Server(place, DashboardPublisher(root, runs, said.append))
+    page.publisher.ticked()
     try:
-        yield page.painter, place.port
+        yield page.publisher, place.port
     finally:
         page.close()
         assert not said, said
@@ -121,7 +121,7 @@ def page_of(root: Root, runs, *, host: str = "127.0.0.1", port: int = 0):
 
 def cookie(port: int) -> str:
     """Of a browser that has opened the link."""
-    return Door(Place(host="", port=port, token=TOKEN)).cookie_for(TOKEN).partition(";")[0]
+    return Authenticator(Place(host="", port=port, token=TOKEN)).cookie_for(TOKEN).partition(";")[0]
 
 
 def ask(port: int, path: str, method: str = "GET", **headers: str):

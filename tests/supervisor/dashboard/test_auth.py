@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ciuic.formats.layout import Root
-from ciuic.supervisor.dashboard.auth import Door, Place, page_place
+from ciuic.supervisor.dashboard.auth import Authenticator, Place, page_place
 from tests.ports import free_port
 from tests.supervisor.dashboard.scenes import TOKEN, ask, look_at, page_of
 from tests.supervisor.runs import bare_run
@@ -94,10 +94,10 @@ def test_the_link_lets_in_once_and_for_all_and_a_wrong_one_does_not(port) -> Non
 
 def test_a_cookie_is_of_one_token_and_one_port() -> None:
     place = Place(host="127.0.0.1", port=80, token=TOKEN)
-    cookie = Door(place).cookie_for(TOKEN).partition(";")[0]
-    assert Door(place).opens(cookie)
-    assert not Door(Place(host="127.0.0.1", port=81, token=TOKEN)).opens(cookie)
-    assert not Door(Place(host="127.0.0.1", port=80, token=TOKEN[::-1])).opens(cookie)
+    cookie = Authenticator(place).cookie_for(TOKEN).partition(";")[0]
+    assert Authenticator(place).opens(cookie)
+    assert not Authenticator(Place(host="127.0.0.1", port=81, token=TOKEN)).opens(cookie)
+    assert not Authenticator(Place(host="127.0.0.1", port=80, token=TOKEN[::-1])).opens(cookie)
 
 
 @pytest.mark.parametrize(

@@ -336,13 +336,13 @@ def test_the_speed_panel_marks_the_slow_rank_and_says_what_status_says(root, vie
 
     def shows(odd: dict[int, dict]) -> None:
         runs[0] = look_at(run.run_id, nodes=1, size=3, odd=odd)
-        painter.ticked()
+        publisher.ticked()
 
     def status_says(language: str) -> list[str]:
         lines = speed_lines(status_output(build_view(runs[0]))["speed"])
         return [localize(line, language).replace("`", "") for line in lines]
 
-    with page_of(root, lambda: runs) as (painter, port):
+    with page_of(root, lambda: runs) as (publisher, port):
         visit(view, port, f"#/{run.run_id}")
         view.locator(".verdict.ok").wait_for()
         assert view.locator("#speed").is_hidden()

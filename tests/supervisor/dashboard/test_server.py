@@ -8,7 +8,7 @@ import pytest
 from ciuic.supervisor.dashboard import server
 from ciuic.supervisor.dashboard.auth import Place
 from ciuic.supervisor.dashboard.channel import Channel
-from ciuic.supervisor.dashboard.publisher import Painter
+from ciuic.supervisor.dashboard.publisher import DashboardPublisher
 from tests.ports import free_port
 from tests.supervisor.dashboard.scenes import TOKEN, ask, cookie
 from tests.waiting import wait_for
@@ -31,9 +31,9 @@ class One:
 @pytest.fixture
 def served():
     place = Place(host="127.0.0.1", port=free_port(), token=TOKEN)
-    painter = One()
-    made = server.Server(place, painter)
-    yield painter.one, place.port
+    publisher = One()
+    made = server.Server(place, publisher)
+    yield publisher.one, place.port
     made.close()
 
 
@@ -71,10 +71,10 @@ def test_one_more_than_can_be_served_is_told_so(served) -> None:
 
 
 def test_a_supervisor_that_has_just_started_does_not_call_a_run_missing(root) -> None:
-    painter = Painter(root, list, print)
+    publisher = DashboardPublisher(root, list, print)
     try:
-        assert painter.channel("t-1") is not None
-        painter.ticked()
-        wait_for(lambda: painter.channel("t-1") is None)
+        assert publisher.channel("t-1") is not None
+        publisher.ticked()
+        wait_for(lambda: publisher.channel("t-1") is None)
     finally:
-        painter.close()
+        publisher.close()

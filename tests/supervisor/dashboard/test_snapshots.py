@@ -21,11 +21,11 @@ from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.goodput import failed_starts
 from ciuic.supervisor.dashboard.channel import Channel
 from ciuic.supervisor.dashboard.merge_patch import changes
-from ciuic.supervisor.dashboard.node_history import Track
+from ciuic.supervisor.dashboard.node_history import NodeHistory
 from ciuic.supervisor.dashboard.ranks import rank_map
-from ciuic.supervisor.dashboard.snapshots import RunPicture, fleet
+from ciuic.supervisor.dashboard.snapshots import RunPageData, fleet
 from ciuic.supervisor.report.curves import GrowingCurves
-from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.last_poll import PollResult, RunSeen
 from tests.supervisor.core.make import bare, failure, node, seen, worker
 from tests.supervisor.dashboard.scenes import ask, history_of, look_at, page_of
 from tests.supervisor.report.long_run import long_run
@@ -88,7 +88,7 @@ def test_who_follows_gets_each_change_once_and_who_is_too_late_the_whole() -> No
 
 
 def read_curves(run):
-    return GrowingCurves(run).look(fold(JournalReader(run.journal).new()), math.inf)
+    return GrowingCurves(run).poll(fold(JournalReader(run.journal).new()), math.inf)
 
 
 def points(curves):
@@ -110,8 +110,8 @@ def test_curves_that_grow_are_those_of_the_report(root) -> None:
     for path in files:
         for end in (1000, len(whole[path]) // 2 + 7, len(whole[path])):
             path.write_bytes(whole[path][:end])
-            growing.look(over)
-    found, wanted = growing.look(over), read_curves(run)
+            growing.poll(over)
+    found, wanted = growing.poll(over), read_curves(run)
     assert points(found) == points(wanted)
     assert (found.width, found.rows, found.undone_rows) == (wanted.width, wanted.rows, wanted.undone_rows)
     assert found.points["loss"][700 // found.width].high == 77.5, "the spike stays"
@@ -123,10 +123,10 @@ def test_a_resume_takes_back_steps_that_were_drawn_already(root) -> None:
     rows = [json.dumps({"step": step, "loss": float(step)}) + "\n" for step in range(1, 31)]
     run.metrics_of(1, 1).write_text("".join(rows))
     growing, begun = GrowingCurves(run), history_of("t-1", 1, at=1.0)
-    assert growing.look(begun).rows == 30
+    assert growing.poll(begun).rows == 30
     resumed = history_of("t-1", 1, ev.GenerationResumed(attempt=1, generation=2, step=20), at=1.0)
     run.metrics_of(1, 2).write_text("".join(rows[20:25]))
-    found = growing.look(resumed)
+    found = growing.poll(resumed)
     assert (found.rows, found.undone_rows) == (25, 10)
     assert sorted(found.undone) == list(range(21, 31))
 
@@ -149,11 +149,11 @@ def test_a_scripts_curve_keeps_its_resume_step(root, first, resume_row) -> None:
     run.metrics_of(1, 1).write_text(samples(*((step, float(step)) for step in range(1, 7))))
     growing, before = GrowingCurves(run), history_of("t-1", 1, failed, at=1.0)
     after = history_of("t-1", 1, failed, ev.GenerationResumed(attempt=1, generation=2, step=4), at=1.0)
-    growing.look(after if first == "journal" else before)
+    growing.poll(after if first == "journal" else before)
     for rows in (resume_row, [*resume_row, *((step, float(step)) for step in range(5, 10))]):
         run.metrics_of(1, 2).write_text(samples(*rows))
-        growing.look(after if first == "journal" else before)
-    found, expected = growing.look(after), {step: float(step) for step in range(1, 10)}
+        growing.poll(after if first == "journal" else before)
+    found, expected = growing.poll(after), {step: float(step) for step in range(1, 10)}
     assert {step: point.total for step, point in found.points["loss"].items()} == expected
     assert (found.rows, found.undone_rows) == (9, 3)
     assert {step: row["loss"] for step, row in metrics.merged(run).items()} == expected
@@ -164,7 +164,7 @@ def test_a_corrected_resume_step_gives_rows_back(root) -> None:
     run.metrics_of(1, 1).write_text(samples(*((step, 1.0) for step in range(1, 7))))
     growing = GrowingCurves(run)
     for step in (2, 5):
-        found = growing.look(
+        found = growing.poll(
             history_of("t-1", 1, ev.GenerationResumed(attempt=1, generation=2, step=step), at=1.0)
         )
         assert (max(found.points["loss"]), found.undone_rows) == (step, 6 - step)
@@ -176,12 +176,12 @@ def test_a_long_past_is_read_a_piece_at_a_time(root, monkeypatch) -> None:
     over = fold(JournalReader(run.journal).new())
     breaths = []
     growing = GrowingCurves(run, lambda: breaths.append(1))
-    growing.look(over, 50_000)
+    growing.poll(over, 50_000)
     first = growing.behind
     assert first > 0
     assert 0 < len(breaths) <= 6
     while growing.behind:
-        found = growing.look(over, 50_000)
+        found = growing.poll(over, 50_000)
     assert points(found) == points(read_curves(run))
 
 
@@ -274,7 +274,7 @@ def test_what_a_reader_should_do_follows_from_state_and_verdict() -> None:
 def test_the_picture_of_a_run_is_json_in_both_languages_with_its_incidents(root) -> None:
     run = long_run(root, steps=500, faults=3, words="\x1b[31mred\x1b[0m words")
     over = fold(JournalReader(run.journal).new())
-    picture = RunPicture(run, lambda: None).paint(RunSeen(run=run.run_id, history=over))
+    picture = RunPageData(run, lambda: None).paint(RunSeen(run=run.run_id, history=over))
     text = json.dumps(picture, allow_nan=False)
     assert "\\u001b" not in text
     assert "[31m" not in text
@@ -298,7 +298,7 @@ def test_page_and_status_say_the_same_of_a_run_whose_checkpoints_are_gone() -> N
     now, config = time.time(), config_of()
     for observation in (seen(*nodes, attempt=2, resume_step=None), seen(bare(0, attempt=2), attempt=2)):
         verdict = judge(observation, past, config, now)
-        shown = Shown(at=now, observation=observation, verdict=verdict, actions=(), config=config)
+        shown = PollResult(at=now, observation=observation, verdict=verdict, actions=(), config=config)
         line = row_of(RunSeen(run="r", history=past, shown=shown))
         facts = status_of(past, observation, verdict, config, now)
         assert (line["step"], line["saved"]) == (699, None)
@@ -332,7 +332,7 @@ def test_a_row_of_all_runs_changes_by_what_moved() -> None:
 
 
 def test_the_track_of_a_node_is_the_worst_of_its_ranks_while_the_nodes_stay() -> None:
-    track = Track()
+    track = NodeHistory()
     track.add(replace(look_at("r", size=4).shown, at=100.0))
     track.add(replace(look_at("r", size=4, odd={5: {"idle_s": 40.0}, 6: {"step": 50}}).shown, at=110.0))
     assert track.picture() == {"nodes": ["n0", "n1"], "columns": {"100": "g,2;", "110": "g,1;s,1;"}}
@@ -342,7 +342,7 @@ def test_the_track_of_a_node_is_the_worst_of_its_ranks_while_the_nodes_stay() ->
 
 def test_old_columns_of_the_track_are_joined_and_keep_what_was_odd() -> None:
     track, fine, odd = (
-        Track(),
+        NodeHistory(),
         look_at("r", size=4).shown,
         look_at("r", size=4, odd={5: {"idle_s": 40.0}}).shown,
     )

@@ -15,7 +15,7 @@ from ciuic.formats.protocol.evidence import Frame, NodeEvidence, Thread, WorkerE
 from ciuic.messages import Message
 from ciuic.states import AgentPhase, JobState, Source
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.report.build import report_facts
 from ciuic.supervisor.report.page import page as report_page
@@ -185,8 +185,8 @@ SLURM = {"executor": "slurm", "nodes": 2, "ranks_per_node": 8, "spare_nodes": 1}
 @pytest.mark.parametrize(
     ("job", "word", "reason"),
     [
-        (JobLook(state=JobState.PENDING, reason="Resources", job_id="77"), "Pending", "Resources"),
-        (JobLook(state=JobState.HELD, reason="SUSPENDED", job_id="77"), "Suspended", "77"),
+        (QueueReading(state=JobState.PENDING, reason="Resources", job_id="77"), "Pending", "Resources"),
+        (QueueReading(state=JobState.HELD, reason="SUSPENDED", job_id="77"), "Suspended", "77"),
     ],
     ids=["queued", "suspended"],
 )

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from ciuic.cli.supervision.commands.diagnose import diagnose as command
 from ciuic.formats.layout import by_number
-from ciuic.messages.language import language, spoken
+from ciuic.messages.language import current_language, language
 from ciuic.states import Cause
 from ciuic.supervisor.diagnose.catalogue import load
 from ciuic.supervisor.diagnose.lines import clean, parse, pieces
@@ -78,7 +78,7 @@ def test_command(tmp_path):
     assert result.exit_code == 0
     assert check("diagnose", result.stdout)["line"]
     assert "怎么办" in _run(str(path), "--lang", "zh").stdout
-    assert spoken() == language(), "a command's language ends with it"
+    assert current_language() == language(), "a command's language ends with it"
     assert "What to do" in _run(str(path), "--lang", "en").stdout
     assert _run(str(tmp_path / "missing")).exit_code == 1
     assert _run().exit_code == 2

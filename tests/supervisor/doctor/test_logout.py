@@ -115,7 +115,7 @@ def test_the_installation_says_what_to_ask_the_administrator(seen, warnings, adv
 
 def test_preflight_reports_remove_ipc_and_keeps_the_node(tmp_path, monkeypatch):
     monkeypatch.setattr(preflight_child, "read_logind", lambda: STRICT)
-    found = judge(preflight_child.look(tmp_path, "n1", 0, "-"))
+    found = judge(preflight_child.read_figures(tmp_path, "n1", 0, "-"))
     assert Message("preflight.remove_ipc") in found.notes
     assert Message("preflight.remove_ipc") not in found.problems
 

@@ -7,8 +7,8 @@ import pytest
 
 from ciuic.supervisor.doctor.finding import State
 from ciuic.supervisor.doctor.write_visibility import (
-    NewsSeen,
     Step,
+    VisibilitySeen,
     judge_news,
     measure_news,
     probe_news,
@@ -40,7 +40,7 @@ def test_without_other_nodes_it_says_how_to_measure(tmp_path: Path) -> None:
 
 
 def test_nodes_answer_one_another_and_leave_nothing_behind(tmp_path: Path) -> None:
-    seen: dict[int, NewsSeen] = {}
+    seen: dict[int, VisibilitySeen] = {}
 
     def node(number: int) -> None:
         seen[number] = measure_news(tmp_path, Step(name="7-0", node=number, nodes=3))
@@ -67,5 +67,5 @@ def test_a_node_with_another_directory_is_named(tmp_path: Path) -> None:
     ("taken", "state"), [((0.1, 3.0), State.OK), ((0.1, 40.0), State.WARN), ((), State.WARN)]
 )
 def test_late_news_are_a_warning(taken: tuple[float, ...], state: State) -> None:
-    found = judge_news(NewsSeen(nodes=2, taken_s=taken))
+    found = judge_news(VisibilitySeen(nodes=2, taken_s=taken))
     assert (found.state, bool(found.fix)) == (state, state is State.WARN)

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
-from ciuic.supervisor.core.alerting.providers import Fate, classify
-from ciuic.supervisor.notify.http import Letter
+from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
+from ciuic.supervisor.notify.http import AlertText
 from ciuic.supervisor.notify.webhooks import robot_for, without_mentions
 from tests.supervisor.notify.test_dispatcher import Office, _alert
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
@@ -51,8 +51,8 @@ def test_an_alert_outlasts_a_rate_limit(root, kind, status: int, body: dict) -> 
 
 
 def test_a_bad_request_and_an_unknown_token_are_not_retried() -> None:
-    assert classify(9499, 400, service="feishu", reason="code 9499: Bad Request") is Fate.DROP
-    assert classify(300005, 200, service="dingtalk") is Fate.DROP
+    assert classify(9499, 400, service="feishu", reason="code 9499: Bad Request") is DeliveryResult.DROP
+    assert classify(300005, 200, service="dingtalk") is DeliveryResult.DROP
 
 
 @pytest.mark.parametrize("kind", SERVERS)
@@ -62,7 +62,7 @@ def test_only_the_configured_people_are_mentioned(kind) -> None:
     )
     with SERVERS[kind]() as server:
         receiver = kind(base_url=server.url)
-        letter = Letter(text=output, title=output, mentions=("li",))
+        letter = AlertText(text=output, title=output, mentions=("li",))
         assert robot_for(receiver, _environment(receiver, server)).send(letter).delivered
         (message,) = server.messages
         assert message.mentioned == ("li",)
@@ -87,5 +87,5 @@ def test_digits_may_be_a_user_id_or_a_phone_number(monkeypatch, kind, part, fiel
     robot = robot_for(kind(key_env="KEY", base_url="http://127.0.0.1:1"), {"KEY": "0123456789abcdef"})
     monkeypatch.setattr(robot, "_call", lambda _url, body, *_, **__: bodies.append(body))
     monkeypatch.setattr("ciuic.supervisor.notify.webhooks.send", lambda *_: SimpleNamespace(errcode=0))
-    robot.send(Letter(text="text", title="title", mentions=("oncall", "0123")))
+    robot.send(AlertText(text="text", title="title", mentions=("oncall", "0123")))
     assert [bodies[0][part][name] for name in fields] == [["oncall", "0123"], ["0123"]]

@@ -7,9 +7,9 @@ import socket
 import pytest
 
 from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
-from ciuic.supervisor.core.alerting.providers import SERVICES, Fate, classify
+from ciuic.supervisor.core.alerting.providers import SERVICES, DeliveryResult, classify
 from ciuic.supervisor.core.messages.truncate import cut
-from ciuic.supervisor.notify.http import Letter
+from ciuic.supervisor.notify.http import AlertText
 from ciuic.supervisor.notify.webhooks import robot_for
 from tests.codes import has
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer, Proxy
@@ -24,8 +24,8 @@ def wecom(robot, key: str | None = None, **settings):
     return robot_for(WeCom(**settings), {"CIUIC_WECOM_KEY": robot.key if key is None else key})
 
 
-def letter(text: str = "x", *mentions: str) -> Letter:
-    return Letter(text=text, mentions=mentions)
+def letter(text: str = "x", *mentions: str) -> AlertText:
+    return AlertText(text=text, mentions=mentions)
 
 
 def test_a_message_arrives_with_its_mentions(robot) -> None:
@@ -82,7 +82,7 @@ def test_feishu_takes_a_signed_message_with_its_mentions() -> None:
             .delivered
         )
         unsigned = robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key, "S": "other"}).send(letter())
-        assert (unsigned.errcode, classify(19021, 200, service="feishu")) == (19021, Fate.DROP)
+        assert (unsigned.errcode, classify(19021, 200, service="feishu")) == (19021, DeliveryResult.DROP)
         assert "one hour" in unsigned.reason  # the robot's own words: a wrong clock is the usual cause
         assert has(
             robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key}).problem, "notify.set_variable", name="S"
@@ -94,7 +94,7 @@ def test_feishu_limits_are_kept_and_understood() -> None:
         robot = robot_for(Feishu(base_url=server.url), {"CIUIC_FEISHU_KEY": server.key})
         codes = [robot.send(letter("训练" * 9000)).errcode for _ in range(6)]
         assert codes == [0, 0, 0, 0, 0, 11232]
-        assert classify(11232, 200, service="feishu") is Fate.RETRY
+        assert classify(11232, 200, service="feishu") is DeliveryResult.RETRY
         assert robot.send(letter("别的")).errcode == 19024
         assert (
             robot_for(Feishu(base_url=server.url), {"CIUIC_FEISHU_KEY": "x"}).send(letter()).errcode == 19001
@@ -111,7 +111,7 @@ def test_dingtalk_takes_a_signed_message_with_its_mentions() -> None:
         again = robot_for(DingTalk(secret_env="S"), {"CIUIC_DINGTALK_KEY": whole, "S": SECRET})
         assert again.send(letter()).delivered
         wrong = robot_for(receiver, {"CIUIC_DINGTALK_KEY": server.key, "S": "other"}).send(letter())
-        assert (wrong.errcode, classify(310000, 200, service="dingtalk")) == (310000, Fate.DROP)
+        assert (wrong.errcode, classify(310000, 200, service="dingtalk")) == (310000, DeliveryResult.DROP)
 
 
 def test_dingtalk_limits_are_kept_and_understood() -> None:
@@ -120,8 +120,8 @@ def test_dingtalk_limits_are_kept_and_understood() -> None:
         assert robot.send(letter("别的")).errcode == 310000
         codes = [robot.send(letter("训练" * 9000)).errcode for _ in range(21)]
         assert codes == [0] * 20 + [130101]
-        assert classify(130101, 200, service="dingtalk") is Fate.RETRY
-        assert classify(90030, 200, service="dingtalk", tries=100) is Fate.RETRY
+        assert classify(130101, 200, service="dingtalk") is DeliveryResult.RETRY
+        assert classify(90030, 200, service="dingtalk", tries=100) is DeliveryResult.RETRY
         assert SERVICES["dingtalk"].pause_s == 600
 
 
@@ -137,7 +137,7 @@ def test_a_webhook_gets_json_and_answers_with_the_http_status() -> None:
     with JsonServer(token="tok-1") as server:
         environment = {"CIUIC_WEBHOOK_URL": server.address, "T": "tok-1"}
         robot = robot_for(Webhook(secret_env="T"), environment)
-        sent = Letter(text="正文", title="标题", severity="critical", runs=("a-1",), mentions=("li",))
+        sent = AlertText(text="正文", title="标题", severity="critical", runs=("a-1",), mentions=("li",))
         assert robot.send(sent).delivered
         assert server.values[0] == {
             "version": 1, "source": "ciuic", "severity": "critical", "title": "标题", "text": "正文",
@@ -145,9 +145,9 @@ def test_a_webhook_gets_json_and_answers_with_the_http_status() -> None:
         }  # fmt: skip
         refused = robot_for(Webhook(), environment).send(sent)
         assert (refused.errcode, refused.status) == (None, 401)
-        assert classify(None, 401, tries=1, service="webhook") is Fate.RETRY
-        assert classify(None, 401, tries=5, service="webhook") is Fate.DROP
-        assert classify(None, 503, tries=50, service="webhook") is Fate.RETRY
+        assert classify(None, 401, tries=1, service="webhook") is DeliveryResult.RETRY
+        assert classify(None, 401, tries=5, service="webhook") is DeliveryResult.DROP
+        assert classify(None, 503, tries=50, service="webhook") is DeliveryResult.RETRY
         server.script(Answer(status=429))
         assert robot.send(sent).errcode in SERVICES["webhook"].limited
         assert robot_for(Webhook(), {"CIUIC_WEBHOOK_URL": "no url"}).problem

@@ -14,7 +14,7 @@ from ciuic.formats.journal.file import Journal, JournalReader
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.service import full_disk
 from ciuic.supervisor.service.daemon import Clocks, make_world
-from ciuic.supervisor.service.reconcile import Supervision
+from ciuic.supervisor.service.reconcile import RunReconciler
 from ciuic.system.files import FileLock, lock_is_held
 from tests.supervisor.runs import bare_run, config_of, history
 from tests.waiting import wait_for
@@ -56,7 +56,7 @@ def test_one_alert_from_memory_and_an_all_clear(
     world = make_world(
         leadership, lambda _: None, clocks=Clocks(wall=lambda: now[0], monotonic=lambda: now[0])
     )
-    supervision = Supervision(run, world)
+    supervision = RunReconciler(run, world)
 
     def rounds() -> None:
         for _ in range(12):

@@ -12,8 +12,8 @@ from ciuic.formats.protocol.control import Control, write_control
 from ciuic.states import ControlPhase
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.service.daemon import make_world
-from ciuic.supervisor.service.reconcile import Supervision
-from ciuic.supervisor.service.thread_pool import Lanes, Turn
+from ciuic.supervisor.service.reconcile import RunReconciler
+from ciuic.supervisor.service.thread_pool import RoundPool, Turn
 from tests.supervisor.runs import bare_run, config_of
 from tests.waiting import wait_for
 
@@ -67,12 +67,12 @@ def test_a_round_that_is_still_out_is_not_done(harness) -> None:
 
 def test_a_late_round_waits_for_its_turn_and_its_failure_is_not_lost() -> None:
     turn, order = Turn(), []
-    lanes = Lanes(turn, patience_s=0.05)
+    lanes = RoundPool(turn, patience_s=0.05)
     reading, writing = os.pipe()
 
     def hangs() -> None:
         os.read(reading, 1)
-        turn.regain()
+        turn.reacquire_turn()
         order.append("late")
         raise OSError("the server is back and the file is not")
 
@@ -121,7 +121,7 @@ def test_a_tick_costs_what_changed_and_not_what_was(root) -> None:
     fcntl.flock(agent, fcntl.LOCK_EX)
     leadership = take(root)
     world = make_world(leadership, print)
-    supervision = Supervision(run, world)
+    supervision = RunReconciler(run, world)
     try:
         supervision.tick()
         assert supervision.active

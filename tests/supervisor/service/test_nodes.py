@@ -190,7 +190,7 @@ def test_silence_ends_a_job_only_when_it_is_ending(tmp_path):
             for name in beating:
                 place.alive_of(name).touch()
                 place.beat(name).write_text(str(clock.now))
-            seen = queue.look([job])[job.key]
+            seen = queue.poll([job])[job.key]
         return seen
 
     assert "node 0" in after_a_minute("1").reason

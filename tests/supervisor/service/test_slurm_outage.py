@@ -7,19 +7,19 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from ciuic import application
+from ciuic.cli.main import application
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.file import Journal, JournalReader
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.protocol.control import Control, Go, create_go, read_control, write_control
-from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, HeartbeatFile, WorkerHeartbeat
 from ciuic.slurm.scheduler.queue import JobSeen
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, RunState
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.adapters.queues import Queues
 from ciuic.supervisor.core.messages.translation import chinese
 from ciuic.supervisor.service.daemon import make_world
-from ciuic.supervisor.service.reconcile import Supervision
+from ciuic.supervisor.service.reconcile import RunReconciler
 from tests.supervisor.runs import bare_run, config_of
 from tests.waiting import wait_for
 
@@ -30,7 +30,7 @@ WHY = "squeue gave no answer: fatal: Could not establish a configuration source"
 class NoSlurm:
     """Every question fails."""
 
-    def look(self, jobs):
+    def poll(self, jobs):
         return {job.key: JobSeen(state=JobState.UNKNOWN, reason=WHY, job_id=job.job_id) for job in jobs}
 
     def cancel(self, job, *, force):
@@ -52,7 +52,7 @@ class Scene:
         run.attempt(1).path.mkdir()
         create_go(run, Go(attempt=1, generation=1, members=MEMBERS, master="n0", port=4000))
         run.attempt(1).resume(1).write_text('{"step": 0}')
-        self.files = {node: BeatFile(run.attempt(1).beat(node)) for node in (*MEMBERS, SPARE)}
+        self.files = {node: HeartbeatFile(run.attempt(1).beat(node)) for node in (*MEMBERS, SPARE)}
         self.begun, leadership = time.time(), take(root)
         world = make_world(leadership, lambda text: None)
         self.leadership, self.queues = leadership, Queues(lambda: self.now, NoSlurm())
@@ -62,7 +62,7 @@ class Scene:
             monotonic=lambda: self.now,
             clock=lambda: self.begun + self.now - 1000.0,
         )
-        self.supervision = Supervision(run, world)
+        self.supervision = RunReconciler(run, world)
 
     def close(self) -> None:
         self.supervision.release()
@@ -82,10 +82,10 @@ class Scene:
         for _ in range(number):
             self.second()
 
-    def _beat(self, node: str) -> Beat:
+    def _beat(self, node: str) -> Heartbeat:
         step = self.tick_number
         ranks = [MEMBERS.index(node)] if node in MEMBERS else []
-        return Beat(
+        return Heartbeat(
             node=node,
             attempt=1,
             generation=1,
@@ -93,7 +93,8 @@ class Scene:
             phase=AgentPhase.RUNNING if ranks else AgentPhase.READY,
             pid=5,
             workers=tuple(
-                WorkerBeat(rank=rank, local_rank=0, pid=7, step=step, phase=Phase.FORWARD) for rank in ranks
+                WorkerHeartbeat(rank=rank, local_rank=0, pid=7, step=step, phase=Phase.FORWARD)
+                for rank in ranks
             ),
         )
 
@@ -158,7 +159,7 @@ def test_a_loss_without_a_spare_submits_and_cancels_nothing(scene) -> None:
 def test_an_answer_ends_it(scene) -> None:
     scene.seconds(35)
     answer = lambda jobs: {job.key: JobSeen(state=JobState.RUNNING, job_id="7") for job in jobs}  # noqa: E731
-    scene.queues._slurm.look = answer
+    scene.queues._slurm.poll = answer
 
     def answered() -> bool:
         scene.second()

@@ -9,7 +9,7 @@ from ciuic.supervisor.simulate.memory_costs import MemoryCosts, memory_costs
 from ciuic.supervisor.simulate.memory_tier import MemoryTier
 from ciuic.supervisor.simulate.results import sensitivity, simulate
 from ciuic.supervisor.simulate.scenario import Scenario
-from ciuic.supervisor.simulate.world import World
+from ciuic.supervisor.simulate.world import SimulatedCluster
 from tests.matrix import cases
 from tests.supervisor.simulate.rows import PATIENT, stratified
 
@@ -52,10 +52,10 @@ def automatic(checkpoint: dict | None = None, **changes) -> MemoryCosts:
     return costs(checkpoint={"memory_interval_steps": 0} | (checkpoint or {}), **{"days": 0.001} | changes)
 
 
-def after(*kinds: str, **changes) -> World:
+def after(*kinds: str, **changes) -> SimulatedCluster:
     """A day with these faults; the first comes about 1,000 s after a checkpoint."""
     trace = [{"at_s": 29_900 + 10_000 * number, "kind": kind} for number, kind in enumerate(kinds)]
-    world = World(scenario(trace=trace, **changes), seed=1)
+    world = SimulatedCluster(scenario(trace=trace, **changes), seed=1)
     world.run()
     assert world.ledger.elapsed_s == pytest.approx(world.scenario.horizon_s)
     return world

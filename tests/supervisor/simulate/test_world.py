@@ -13,13 +13,13 @@ from ciuic.supervisor.core.model import goodput
 from ciuic.supervisor.simulate import closed_forms as forms
 from ciuic.supervisor.simulate import observations
 from ciuic.supervisor.simulate.cluster import Cluster
-from ciuic.supervisor.simulate.distributions import Law, parse
+from ciuic.supervisor.simulate.distributions import Distribution, parse
 from ciuic.supervisor.simulate.faults import Faults, Streams, exact_kinds
 from ciuic.supervisor.simulate.ledger import Loss, segment
 from ciuic.supervisor.simulate.presets import presets
 from ciuic.supervisor.simulate.results import Result, advice, facts, sensitivity, simulate
 from ciuic.supervisor.simulate.scenario import DAY_S, Kind, Scenario
-from ciuic.supervisor.simulate.world import World
+from ciuic.supervisor.simulate.world import SimulatedCluster
 from tests.codes import has
 from tests.matrix import cases
 from tests.supervisor.simulate.rows import PATIENT, run
@@ -58,7 +58,7 @@ def test_best_interval_is_the_best_of_the_simulated_curve():
 @pytest.mark.parametrize("name", cases(presets(), default=["slurm-default", "hpn-network"]))
 def test_presets_keep_every_second(name):
     told = scenario(**{**presets()[name].scenario, "days": 8})
-    world = World(told, seed=2)
+    world = SimulatedCluster(told, seed=2)
     world.run()
     assert world.ledger.elapsed_s == pytest.approx(world.scenario.horizon_s, abs=1e-3)
     assert all(seconds >= 0 for seconds in world.ledger.lost_s.values())
@@ -88,7 +88,7 @@ def test_more_spares_never_hurt(days):
 
 def test_what_decisions_forget_changes_nothing():
     told = scenario(**MIXED, spares=8, days=120)
-    kept, forgetful = World(told, 1, keep_journal=True), World(told, 1)
+    kept, forgetful = SimulatedCluster(told, 1, keep_journal=True), SimulatedCluster(told, 1)
     kept.run()
     forgetful.run()
     assert sum(kept.counts.faults.values()) > 150
@@ -105,7 +105,7 @@ def test_the_journal_tells_the_same_ratio():
     told = scenario(
         nodes=4, rate=900, days=20, checkpoint_cost=0, interval=600, kinds={"crash": 1}, policy=PATIENT
     )
-    world = World(told, 1, keep_journal=True)
+    world = SimulatedCluster(told, 1, keep_journal=True)
     world.run()
     at, history = world.pilot.history.at, world.pilot.history
     look = observations.training(at, world.members, world._step(), 0, told.step_s)
@@ -115,12 +115,12 @@ def test_the_journal_tells_the_same_ratio():
 # --- the real decisions
 
 
-def bodies(world: World, kind: type) -> list:
+def bodies(world: SimulatedCluster, kind: type) -> list:
     return [event.body for event in world.pilot.journal if isinstance(event.body, kind)]
 
 
-def lived(**told) -> World:
-    world = World(scenario(**told), 4, keep_journal=True)
+def lived(**told) -> SimulatedCluster:
+    world = SimulatedCluster(scenario(**told), 4, keep_journal=True)
     world.run()
     return world
 
@@ -355,7 +355,7 @@ def test_what_is_no_law(text):
 
 
 def test_a_law_is_itself():
-    assert parse(Law(first=3.0)) == Law(first=3.0)
+    assert parse(Distribution(first=3.0)) == Distribution(first=3.0)
 
 
 def test_many_spares():

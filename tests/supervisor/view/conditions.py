@@ -12,7 +12,7 @@ from ciuic.replicas.report import Report
 from ciuic.replicas.store import Trouble
 from ciuic.replicas.target import Kind
 from ciuic.states import AgentPhase, JobState
-from ciuic.supervisor.core.model.observation import CheckpointNote, JobLook, Observation, ResumeFacts
+from ciuic.supervisor.core.model.observation import CheckpointNote, Observation, QueueReading, ResumeFacts
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, node, seen, worker
 
 AT = {"attempt": 1, "generation": 1}
@@ -36,7 +36,7 @@ class Scene:
 
 
 def queued(state, reason, **changes):
-    job = JobLook(state=state, reason=reason, job_id="77")
+    job = QueueReading(state=state, reason=reason, job_id="77")
     return Scene(
         start=BEGUN[:3],
         observation=Observation(attempt=1, generation=1, job=job, control=control()),
@@ -97,19 +97,21 @@ SCENES = {
     ),
     "job_suspended": Scene(
         (ev.JobSuspended(attempt=1, since_s=0.0),),
-        seen(job=JobLook(state=JobState.HELD, reason="SUSPENDED", job_id="77")),
+        seen(job=QueueReading(state=JobState.HELD, reason="SUSPENDED", job_id="77")),
         SLURM,
     ),
     "job_held": queued(JobState.HELD, "JobHeldAdmin", settings=SLURM),
     "job_queued": queued(JobState.PENDING, "Resources", settings=SLURM, now=NOW + 100_000),
     "slurm_silent": Scene(
         (ev.QueueSilent(reason="Unable to contact slurm controller", silent_s=5.0),),
-        seen(job=JobLook(state=JobState.UNKNOWN, reason="Unable to contact slurm controller", age_s=990.0)),
+        seen(
+            job=QueueReading(state=JobState.UNKNOWN, reason="Unable to contact slurm controller", age_s=990.0)
+        ),
         SLURM,
     ),
     "submission": Scene(
         (REFUSED,) * 3,
-        Observation(attempt=1, generation=0, job=JobLook(state=JobState.GONE)),
+        Observation(attempt=1, generation=0, job=QueueReading(state=JobState.GONE)),
         SLURM,
         BEGUN[:2],
     ),

@@ -1,13 +1,13 @@
 """What `status` and the dashboard give for a history and an observation."""
 
 from ciuic.supervisor.dashboard.current import header, list_row
-from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.last_poll import PollResult, RunSeen
 from ciuic.supervisor.view.run_view import build_view
 from ciuic.supervisor.view.status import status_output
 
 
 def status_of(history, observation, verdict, config, now):
-    shown = Shown(at=now, observation=observation, verdict=verdict, actions=(), config=config)
+    shown = PollResult(at=now, observation=observation, verdict=verdict, actions=(), config=config)
     return status_output(build_view(RunSeen(run=history.run, history=history, shown=shown)))
 
 

@@ -14,7 +14,7 @@ from ciuic.formats.protocol.code import write_code
 from ciuic.formats.protocol.speed import Details
 from ciuic.supervisor.adapters import leadership
 from ciuic.supervisor.adapters.readers.rundir import Observer
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.supervisor.view import load
 from tests.supervisor.core.make import BEGUN, NOW, events, node, seen, worker
 from tests.supervisor.runs import bare_run, config_of
@@ -38,7 +38,7 @@ def timed(*changes, **observed):
 def stage(root, monkeypatch):
     observations = {}
     monkeypatch.setattr(time, "time", lambda: NOW)
-    monkeypatch.setattr(Observer, "look", lambda observer, *_: observations[observer._run.run_id])
+    monkeypatch.setattr(Observer, "poll", lambda observer, *_: observations[observer._run.run_id])
     monkeypatch.setattr(load, "journal_trouble", lambda *_: "")
 
     def make(name, observation=None, *more, code=CODE, **job):
@@ -160,7 +160,7 @@ def test_the_trainer_is_compared_across_installations_with_the_torch_of_its_chec
         at = {"step": 5, "attempt": 1, "generation": 1}
         sizes = {"world_size": 2, "tokens": 0, "position": 0}
         publish(folder, Manifest(run=name, **at, **sizes, shards=shards, facts={"torch": version}))
-        stage.observations[name] = timed(checkpoint=CheckpointLook(**at, path=str(folder)))
+        stage.observations[name] = timed(checkpoint=CheckpointReading(**at, path=str(folder)))
     differences = compared()[0]["differences"]
     assert differences["code"] == {"trainer/ciuic/trainer/step.py": ["a", "b"]}
     assert differences["libraries"] == {"torch": ["2.13", "2.9"]}
@@ -169,7 +169,8 @@ def test_the_trainer_is_compared_across_installations_with_the_torch_of_its_chec
 def test_a_script_with_a_checkpoint_of_its_own_is_compared(stage, compared):
     for name in "ab":
         stage(
-            name, timed(checkpoint=CheckpointLook(step=5, attempt=1, generation=1, path="/out/checkpoint-5"))
+            name,
+            timed(checkpoint=CheckpointReading(step=5, attempt=1, generation=1, path="/out/checkpoint-5")),
         )
     assert compared()[0]["runs"][0]["unknown"] == ["libraries"]
 

@@ -68,7 +68,7 @@ def staged(root, scene, monkeypatch):
         run.config.write_text(dump(config).replace("[run]\n", f"[run]\n{scene.unknown_setting} = 1\n"))
     run.journal.write_bytes(journal_lines(scene)[0])
     monkeypatch.setattr(time, "time", lambda: scene.now)
-    monkeypatch.setattr(Observer, "look", lambda *_: scene.observation)
+    monkeypatch.setattr(Observer, "poll", lambda *_: scene.observation)
     monkeypatch.setattr(load, "journal_trouble", lambda *_: "")
     monkeypatch.setattr(run_view, "disk_problem", lambda _: scene.disk_problem)
     return run

@@ -14,7 +14,7 @@ from ciuic.states import JobState
 from ciuic.supervisor.core.alerting import failures
 from ciuic.supervisor.core.alerting.digest import digests
 from ciuic.supervisor.core.model.goodput import lost_time, seconds_per_step
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.policy import observed_events, suspensions
 from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.make import BEGUN, failure, node, seen, worker
@@ -24,7 +24,7 @@ from tests.supervisor.view.stored import append, stored_run
 from tests.supervisor.view.test_run_view import printed  # noqa: F401
 
 START = 1000.0
-SUSPENDED = JobLook(state=JobState.HELD, reason="SUSPENDED")
+SUSPENDED = QueueReading(state=JobState.HELD, reason="SUSPENDED")
 NEW_SUPERVISOR = ev.SupervisorStarted(host="h", pid=1, version="0")
 ENDED = ev.AttemptEnded(attempt=1, job_state=JobState.ENDED_FAILED, reason="")
 
@@ -45,7 +45,7 @@ class Journal:
             self.events.append(ev.Event(seq=len(self.events) + 1, time=START + second, epoch=1, body=body))
 
     def poll(self, second, observation):
-        self.add(second, *suspensions.news(self.history, observation, START + second))
+        self.add(second, *suspensions.new_events(self.history, observation, START + second))
 
     def suspend(self, start, end):
         self.poll(start + 5, at_step(100, silent_s=5.0, job=SUSPENDED))
@@ -109,12 +109,12 @@ def test_a_suspension_during_a_recovery_is_not_restart_time():
 
 
 @pytest.mark.parametrize(
-    ("job", "elapsed_s"), [(SUSPENDED, 100), (JobLook(state=JobState.UNKNOWN), 100), (seen().job, 900)]
+    ("job", "elapsed_s"), [(SUSPENDED, 100), (QueueReading(state=JobState.UNKNOWN), 100), (seen().job, 900)]
 )
 def test_an_open_suspension_counts_unless_the_job_is_seen_to_run(job, elapsed_s):
     run = Journal()
     run.poll(100, at_step(100, job=SUSPENDED))
-    run.poll(200, at_step(100, job=JobLook(state=JobState.UNKNOWN)))
+    run.poll(200, at_step(100, job=QueueReading(state=JobState.UNKNOWN)))
     assert lost_time(run.history, at_step(100, job=job), START + 900).elapsed_s == elapsed_s
 
 

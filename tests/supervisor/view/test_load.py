@@ -7,13 +7,13 @@ from contextvars import copy_context
 import pytest
 from typer.testing import CliRunner
 
-from ciuic import application
+from ciuic.cli.main import application
 from ciuic.config import dump
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.file import Journal
 from ciuic.formats.protocol.control import Control, Go, create_go, write_control
 from ciuic.formats.protocol.exits import WorkerExit, write_exits
-from ciuic.formats.protocol.heartbeat import Beat, BeatFile, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, HeartbeatFile, WorkerHeartbeat
 from ciuic.states import AgentPhase, ControlPhase, Phase, RunState, VerdictKind
 from ciuic.supervisor.core.messages.translation import chinese
 from ciuic.supervisor.core.model import actions as do
@@ -49,10 +49,10 @@ def run(root):
     create_go(made, Go(attempt=1, generation=1, members=NODES, master="n0", port=4000))
     made.attempt(1).resume(1).write_text('{"step": 0}')
     for rank, node in enumerate(NODES):
-        worker = WorkerBeat(rank=rank, local_rank=0, pid=7, step=50, phase=Phase.FORWARD)
-        file = BeatFile(made.attempt(1).beat(node))
+        worker = WorkerHeartbeat(rank=rank, local_rank=0, pid=7, step=50, phase=Phase.FORWARD)
+        file = HeartbeatFile(made.attempt(1).beat(node))
         file.write(
-            Beat(
+            Heartbeat(
                 node=node,
                 attempt=1,
                 generation=1,

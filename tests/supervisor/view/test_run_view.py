@@ -24,7 +24,7 @@ from ciuic.formats.journal.file import JournalReader
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.protocol.heartbeat import encode, read_beat
 from ciuic.formats.protocol.metrics import merged
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import Message, join, with_codes
 from ciuic.messages.compose import because
 from ciuic.states import Phase, Source, VerdictKind
@@ -34,8 +34,8 @@ from ciuic.supervisor.core.alerting.failures import recovered
 from ciuic.supervisor.core.messages.labels import label as label_of
 from ciuic.supervisor.core.model.actions import Wait
 from ciuic.supervisor.core.model.verdict import Verdict
-from ciuic.supervisor.dashboard.publisher import Painter
-from ciuic.supervisor.dashboard.snapshots import RunPicture, fleet
+from ciuic.supervisor.dashboard.publisher import DashboardPublisher
+from ciuic.supervisor.dashboard.snapshots import RunPageData, fleet
 from ciuic.supervisor.service.exporter import _Runs
 from ciuic.supervisor.view import unmanaged
 from ciuic.supervisor.view.last_poll import RunSeen
@@ -116,7 +116,7 @@ def agreed(root, run, printed):
     }
     facts = found["status"]
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    picture = RunPicture(run, lambda: None).paint(seen)
+    picture = RunPageData(run, lambda: None).paint(seen)
     names = ("state", "step", "target", "faults", "effective", "saved")
     found["dashboard"] = {key: picture["head"][name] for key, name in zip(facts, names, strict=True)}
     assert found == dict.fromkeys(found, facts)
@@ -173,7 +173,7 @@ def count_steps(run):
     """Make it the run of a plain loop, whose optimizer steps the hook counts."""
     launch(run, Source.ACTIVITY)
     path = run.attempt(1).beat("0")
-    path.write_bytes(encode(replace(read_beat(path), training=Training(counted=57))))
+    path.write_bytes(encode(replace(read_beat(path), training=TrainingStatus(counted=57))))
 
 
 VARIANTS = {
@@ -280,11 +280,11 @@ def test_a_journal_destroyed_after_the_end_is_noticed(root, monkeypatch):
 
 def test_polling_notices_a_lost_shard_behind_an_unchanged_manifest(root, monkeypatch):
     reader = CheckpointReader(run := stored_run(root))
-    assert reader.look({}).step == 120
+    assert reader.poll({}).step == 120
     (checkpoint(run, 120) / "rank-0.json").unlink()
     later = time.monotonic() + 3600
     monkeypatch.setattr(time, "monotonic", lambda: later)
-    assert reader.look({}).step == 80
+    assert reader.poll({}).step == 80
 
 
 @pytest.mark.parametrize("lang", ["en", "zh"])
@@ -349,7 +349,7 @@ def test_the_dashboard_says_that_a_finished_run_is_unreadable(root):
     finish(run := stored_run(root))
     run.config.write_text("[run")
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    [note] = RunPicture(run, lambda: None).paint(seen)["head"]["notes"]
+    [note] = RunPageData(run, lambda: None).paint(seen)["head"]["notes"]
     assert all(str(run.config) in text for text in note)
 
 
@@ -376,7 +376,7 @@ def test_what_a_script_does_not_report_is_unknown(root, printed, state):
     facts = agreed(root, run, printed)
     assert (facts["step"], facts["ettr"]) == (None, None)
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    picture = RunPicture(run, lambda: None).paint(seen)
+    picture = RunPageData(run, lambda: None).paint(seen)
     incident = picture["incidents"]["1.1"]
     assert (picture["head"]["moved_at"], incident["step"], incident["repeated_steps"]) == (None, None, None)
     assert picture["life"]["work"].keys() >= {"1.1 train", "1.2 train"}
@@ -415,12 +415,12 @@ def test_a_run_that_cannot_be_formatted_does_not_break_dashboard_or_metrics(root
     series = exported(runs)
     assert series["ciuic_run_step", ("run", "good")] == 100
     assert series["ciuic_run_state", ("run", "bad"), ("state", "unknown")] == 1
-    painter = Painter(root, lambda: runs, log.append)
+    publisher = DashboardPublisher(root, lambda: runs, log.append)
     try:
-        painter.ticked()
-        pages = [json.loads(gzip.decompress(painter.channel(seen.run).whole(60).data)) for seen in runs]
+        publisher.ticked()
+        pages = [json.loads(gzip.decompress(publisher.channel(seen.run).whole(60).data)) for seen in runs]
     finally:
-        painter.close()
+        publisher.close()
     assert [page["picture"]["head"]["state"] for page in pages] == ["unknown", "running"], log
     assert len(log) == 1
 
@@ -472,7 +472,7 @@ def test_a_logged_curve_is_shown_across_a_restart(root, printed):
     assert metrics["series"]["loss"]["step"] == [10, 20, 21, 30, 40]
     assert (metrics["done_again"]["step"], metrics["series"].keys()) == ([30], {"loss", "step_s"})
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    picture = RunPicture(run, lambda: None).paint(seen)
+    picture = RunPageData(run, lambda: None).paint(seen)
     assert list(picture["curves"]["series"]["loss"]) == ["10", "20", "21", "30", "40"]
     assert picture["ranks"]["numbers"] == [row[0] for row in picture["ranks"]["rows"]] == [4, 5]
     names = {key[0] for key in exported([seen])}
@@ -489,7 +489,7 @@ def test_nan_is_not_shown_as_the_last_good_loss(root, printed):
         rows.write('{"step": 41, "steps": 1, "loss": null}\n{"step": 42, "steps": 1}\n')
     assert " NaN " in printed(status)
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    head = RunPicture(run, lambda: None).paint(seen)["head"]
+    head = RunPageData(run, lambda: None).paint(seen)["head"]
     assert (head["loss"], head["loss_nan"]) == (None, True)
     assert [str(value) for key, value in exported([seen]).items() if key[0] == "ciuic_run_loss"] == ["nan"]
 
@@ -528,5 +528,5 @@ def test_a_finished_program_without_steps_shows_its_restart_and_no_guess_at_its_
 def test_signals_name_the_output_when_no_worker_does_any_more(root, printed):
     launch(run := stored_run(root), Source.ACTIVITY)
     path = run.attempt(1).beat("0")
-    path.write_bytes(encode(replace(read_beat(path), training=Training(step=40, logged=True))))
+    path.write_bytes(encode(replace(read_beat(path), training=TrainingStatus(step=40, logged=True))))
     assert "Signals: step and loss from the output" in printed(status)

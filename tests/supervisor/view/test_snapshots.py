@@ -16,15 +16,15 @@ from ciuic.formats.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
 from ciuic.messages import Message, localize, with_codes
 from ciuic.messages.language import LANGUAGES
 from ciuic.states import JobState
-from ciuic.supervisor.core.model.observation import JobLook
-from ciuic.supervisor.dashboard.snapshots import RunPicture
+from ciuic.supervisor.core.model.observation import QueueReading
+from ciuic.supervisor.dashboard.snapshots import RunPageData
 from ciuic.supervisor.view import unmanaged
 from tests.supervisor.schemas import check
 from tests.supervisor.view.stored import append, checkpoint, crash, events, stored_run, write_journal
 from tests.supervisor.view.test_run_view import printed, snapshot  # noqa: F401
 
 WHY = Message("recovery.repeated", step=65)
-RUNNING = JobLook(state=JobState.RUNNING)
+RUNNING = QueueReading(state=JobState.RUNNING)
 
 
 def resumed_with(root, **fields):
@@ -40,7 +40,7 @@ def resumed_with(root, **fields):
 
 def picture(root, run):
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    return RunPicture(run, lambda: None).paint(seen)
+    return RunPageData(run, lambda: None).paint(seen)
 
 
 @pytest.mark.parametrize(

@@ -7,16 +7,16 @@ import pytest
 from prometheus_client import generate_latest
 
 from ciuic.formats.journal import events as ev
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import Phase, Source
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.goodput import lost_time
 from ciuic.supervisor.core.model.serialization import judgement
-from ciuic.supervisor.dashboard.snapshots import RunPicture
+from ciuic.supervisor.dashboard.snapshots import RunPageData
 from ciuic.supervisor.report.facts import stalls
 from ciuic.supervisor.service.exporter import _Runs
 from ciuic.supervisor.view.labels import headline
-from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.last_poll import PollResult, RunSeen
 from ciuic.supervisor.view.outputs import rendered
 from ciuic.supervisor.view.run_view import build_view
 from ciuic.supervisor.view.status import status_output
@@ -36,7 +36,7 @@ def paused(idle_s: float) -> RunSeen:
     digest = {"en": "rank 1 in validate", "zh": "rank 1 validate"}
     stacks = ev.EvidenceKept(attempt=1, generation=1, path="stacks", order="stall-0001", digest=digest)
     past = history(judgement(observation, verdict), stacks) if verdict.told else history()
-    shown = Shown(at=NOW, observation=observation, verdict=verdict, actions=(), config=config)
+    shown = PollResult(at=NOW, observation=observation, verdict=verdict, actions=(), config=config)
     return RunSeen(run="r", history=past, shown=shown)
 
 
@@ -54,7 +54,7 @@ def test_status_dashboard_and_prometheus_show_a_stall(root) -> None:
         "evidence": "stacks",
     }
     assert build_view(paused(2.0)).stall is None
-    page = json.dumps(RunPicture(bare_run(root, "r"), lambda: None).paint(paused(20.0)))
+    page = json.dumps(RunPageData(bare_run(root, "r"), lambda: None).paint(paused(20.0)))
     assert all(text in page for text in ('"stalled"', "rank 1 in validate", "raise monitor.step_s"))
     for idle_s, value in ((2.0, 0), (20.0, 1)):
         metrics = generate_latest(_Runs(lambda idle_s=idle_s: [paused(idle_s)], "1", None)).decode()
@@ -102,7 +102,7 @@ def test_the_advice_names_the_ceiling() -> None:
         state = {"source": source, "phase": phase, "idle_s": 60.0, "inactive_s": inactive_s}
         observation = seen(
             *(
-                node(n, worker(n, **state), training=Training(live=True, ranks=1, stepping=True))
+                node(n, worker(n, **state), training=TrainingStatus(live=True, ranks=1, stepping=True))
                 for n in (0, 1)
             )
         )

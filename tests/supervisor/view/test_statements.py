@@ -30,7 +30,7 @@ from ciuic.supervisor.view.load import Reading
 from ciuic.supervisor.view.run_view import view_of
 from ciuic.supervisor.view.status import run_row
 from ciuic.supervisor.view.timeline import story
-from ciuic_hook.shared.saves.ledger import Entry, Kind, write_entry
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, write_entry
 from tests.supervisor.core.make import BEGUN, NOW, events, exit_of, failure, history, node, seen
 from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.view import stored
@@ -121,7 +121,7 @@ def test_a_scripts_checkpoints_are_dated_by_their_files(root):
     run = bare_run(root)
     run.saves.mkdir(parents=True)
     for step, written in ((10, 1300), (20, 1600)):
-        save = Entry(Kind.SAVED, 1, 1, serial=1000 * 10**9 + step, training="t", step=step)
+        save = LedgerEntry(Kind.SAVED, 1, 1, serial=1000 * 10**9 + step, training="t", step=step)
         write_entry(str(run.saves), replace(save, files={"copied": [1, 5], "weights": [1, written * 10**9]}))
     reader = SavesReader(run)
     reader.refresh()

@@ -203,7 +203,7 @@ def breaking(self, **progress):
     if manager := sys.modules.get("ciuic.trainer.checkpointing.manager"):
         manager.detaching_optimizer = losing
     mark(self, **progress)
-WorkerPage.mark = breaking
+ProgressRecord.mark = breaking
 """
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.checkpoints.interval import Failures, best_interval
-from ciuic.trainer.checkpointing.interval import Cadence
+from ciuic.trainer.checkpointing.interval import SaveSchedule
 
 
 class Clock:
@@ -16,7 +16,7 @@ class Clock:
 
 
 def cadence(clock, failures=Failures(), **settings):  # noqa: B008 - frozen
-    return Cadence(Checkpoint(**settings), failures, clock=clock)
+    return SaveSchedule(Checkpoint(**settings), failures, clock=clock)
 
 
 def test_by_steps_alone_the_clock_does_not_matter():

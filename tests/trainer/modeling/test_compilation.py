@@ -28,8 +28,8 @@ LAYERS = 10  # torch's own limit is 8 graphs
 TOKENS = torch.arange(32).view(2, 16)
 COUNTING = """
 import functools, json, os, torch, ciuic.trainer.preload, ciuic.trainer.loop as loop
-from ciuic_progress import WorkerPage
-page, graphs = WorkerPage(os.environ["CIUIC_PAGE"]), []
+from ciuic_progress import ProgressRecord
+page, graphs = ProgressRecord(os.environ["CIUIC_PAGE"]), []
 def counting(graph, inputs):
     facts, run = {"phase": page.read().phase.word, "calls": 0}, torch._dynamo.lookup_backend(os.environ["BACKEND"])(graph, inputs)
     graphs.append(facts)

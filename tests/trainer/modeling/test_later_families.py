@@ -109,7 +109,7 @@ def test_the_indexers_loss_is_the_reports():
 
 @pytest.mark.parametrize("chunk", [5, LENGTH])
 def test_the_loss_in_chunks_has_the_gradient_of_the_whole_and_saves_no_scores(monkeypatch, chunk):
-    monkeypatch.setattr("ciuic.trainer.modeling.sparse_indexer._INDEXER_QUERIES", chunk)
+    monkeypatch.setattr("ciuic.trainer.modeling.sparse_indexer.INDEXER_QUERIES", chunk)
     ours, length = sparse_network(), LENGTH - 1  # unlike every other dimension
     indexers, records = Indexers(ours, SPARSE), torch.arange(length) < torch.tensor([[length], [17]])
     with indexers.watching():

@@ -162,8 +162,8 @@ def test_what_the_host_keeps_trains_alike(bench, stage):
 
 LEAVE_AFTER_TWO = """
 import ciuic.trainer.preload
-from ciuic.trainer.loop import Training
-Training.finished = lambda self, progress: progress.step >= 2
+from ciuic.trainer.loop import TrainingLoop
+TrainingLoop.finished = lambda self, progress: progress.step >= 2
 """
 COUNTS = """
 import json, os, threading, torch, ciuic.trainer.preload, ciuic.trainer.loop as loop

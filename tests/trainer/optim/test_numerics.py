@@ -10,7 +10,7 @@ from ciuic.config.sections.numerics import Numerics
 from ciuic.formats.checkpoints import manifest
 from ciuic.formats.data.sampling import Taken
 from ciuic.trainer.engine import loss_scale, lower_scale
-from ciuic.trainer.optim.grad_clip import Watch
+from ciuic.trainer.optim.grad_clip import UpdateMonitor
 from ciuic.trainer.optim.step_guard import Fault, FaultKind, Guard
 from ciuic.trainer.runtime.errors import NumericsError
 from ciuic.trainer.step import _AT_MINIMUM, _update
@@ -262,9 +262,9 @@ def test_an_overflow_streak_goes_down_to_the_smallest_scale_and_ends_there(monke
     engine, scales = Scaled(scaler), []
     while scale_of(engine) > 1:
         scales.append(scale_of(engine))
-        assert _update(engine, Watch()).kind is FaultKind.SCALING
+        assert _update(engine, UpdateMonitor()).kind is FaultKind.SCALING
     with pytest.raises(NumericsError, match="even with the smallest loss scale"):
-        _update(engine, Watch())
+        _update(engine, UpdateMonitor())
     assert scales[0] == 2.0**16
     assert scales[-1] == 2
     assert sorted(scales, reverse=True) == scales

@@ -6,7 +6,7 @@ import types
 import pytest
 import torch
 
-from ciuic.config.schedule import Course, sampled
+from ciuic.config.schedule import LrSchedule, sampled
 from ciuic.config.sections.optimizer import Optimizer
 from ciuic.config.sections.schedule import Schedule
 from ciuic.trainer.optim.lr_schedule import Rates
@@ -65,7 +65,7 @@ def test_the_trainers_rates_are_those_of_the_plot(model):
     from ciuic.config import RunConfig
 
     config = RunConfig.model_validate({"run": {"steps": 40}, "schedule": {"warmup": 9}})
-    course = Course(
+    course = LrSchedule(
         schedule=config.schedule, peak=config.optimizer.lr, layers=3, warmup=9 * 2048, end=40 * 2048
     )
     groups = groups_of(model, 3, Layout.BY_LAYER)
@@ -93,7 +93,7 @@ def test_the_config_wins_over_what_a_checkpoint_brings_back(model):
 
 
 def test_the_pace_of_annealing_survives_a_checkpoint(model):
-    course = Course(schedule=Schedule(adaptive_from=0.2), peak=1.0, layers=3, warmup=0, end=100)
+    course = LrSchedule(schedule=Schedule(adaptive_from=0.2), peak=1.0, layers=3, warmup=0, end=100)
     groups = groups_of(model, 3, Layout.BY_LAYER)
     first, second = Rates(course, groups), Rates(course, groups)
     for tokens in range(1, 60):

@@ -26,8 +26,8 @@ TOLERANCE = {"fp32": 1e-6, "bf16": 5e-4}
 ADAMW = (Kind.WEIGHT, Kind.MEAN, Kind.SQUARE)
 LEAVE_AFTER = """
 import ciuic.trainer.preload
-from ciuic.trainer.loop import Training
-Training.finished = lambda self, progress: progress.step >= {step}
+from ciuic.trainer.loop import TrainingLoop
+TrainingLoop.finished = lambda self, progress: progress.step >= {step}
 """
 
 

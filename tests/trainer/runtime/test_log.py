@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from ciuic.trainer.runtime.log import MOST, PER_S, Sparing, set_level
+from ciuic.trainer.runtime.log import MOST, PER_S, RepeatLimit, set_level
 
 
 def record(words, *figures):
@@ -13,7 +13,7 @@ def record(words, *figures):
 
 def test_a_message_that_comes_too_often_is_counted_and_others_pass():
     now = 0.0
-    sparing = Sparing(clock=lambda: now)
+    sparing = RepeatLimit(clock=lambda: now)
     passed = [sparing.filter(record("shard %d is slow", number)) for number in range(MOST + 100)]
     assert passed == [True] * MOST + [False] * 100, "the figures in it make no other message of it"
     assert sparing.filter(record("another"))
@@ -25,7 +25,7 @@ def test_a_message_that_comes_too_often_is_counted_and_others_pass():
 
 
 def test_a_thousand_kinds_of_messages_take_no_more_room():
-    sparing = Sparing(clock=lambda: 0.0)
+    sparing = RepeatLimit(clock=lambda: 0.0)
     assert all(sparing.filter(record(f"kind {number}")) for number in range(5000))
     assert len(sparing._seen) <= 1000
 

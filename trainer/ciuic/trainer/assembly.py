@@ -20,9 +20,9 @@ from ciuic.trainer.batch.control import BatchControl, remember_oom, too_large_be
 from ciuic.trainer.batch.measure import Gauge, gauge_of
 from ciuic.trainer.batch.reduced import reduced_size
 from ciuic.trainer.checkpointing.check import ResumeCheck
-from ciuic.trainer.checkpointing.interval import Cadence, failures_so_far
+from ciuic.trainer.checkpointing.interval import SaveSchedule, failures_so_far
 from ciuic.trainer.checkpointing.manager import Checkpoints, Kept
-from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic.trainer.checkpointing.memory.snapshots import EngineSnapshots
 from ciuic.trainer.checkpointing.resume import ResumePoint, agree_on_resume, tell_changes
 from ciuic.trainer.data.batches import Batches
 from ciuic.trainer.data.corpora import Reader, is_packed, open_split, order_of
@@ -31,10 +31,10 @@ from ciuic.trainer.evaluate import Evaluation
 from ciuic.trainer.integrity.cross_check import CrossCheck
 from ciuic.trainer.integrity.replay import Replay
 from ciuic.trainer.live_settings import HotSettings
-from ciuic.trainer.loop import Training
+from ciuic.trainer.loop import TrainingLoop
 from ciuic.trainer.metrics import Metrics
 from ciuic.trainer.modeling.build import architecture, build_model, started_architecture
-from ciuic.trainer.modeling.hf_weights import Published, _failing_together
+from ciuic.trainer.modeling.hf_weights import Published, failing_together
 from ciuic.trainer.modeling.moe_balance import Routers
 from ciuic.trainer.modeling.precision import check_precision, in_precision
 from ciuic.trainer.modeling.pretrained import load_weights, record_start, start_settings
@@ -42,7 +42,7 @@ from ciuic.trainer.modeling.sparse_indexer import Indexers
 from ciuic.trainer.modeling.tuning import check_levers, compiled, thrifty
 from ciuic.trainer.modeling.varlen import use_varlen
 from ciuic.trainer.modeling.zero3_init import shard
-from ciuic.trainer.optim.grad_clip import Watch
+from ciuic.trainer.optim.grad_clip import UpdateMonitor
 from ciuic.trainer.optim.lr_schedule import Rates
 from ciuic.trainer.optim.param_groups import groups_of
 from ciuic.trainer.optim.step_guard import Guard
@@ -52,7 +52,7 @@ from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.progress import Progress
 from ciuic.trainer.runtime.worker import Worker
 from ciuic.trainer.trackers.dispatcher import Tracking
-from ciuic_progress import StopFlag, WorkerPage
+from ciuic_progress import ProgressRecord, StopFlag
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,8 +92,8 @@ def plan(config: RunConfig, run: RunDir, *, ranks: int) -> Plan:
 
 
 def assemble(
-    given: Plan, worker: Worker, ranks: Ranks, page: WorkerPage, stop: StopFlag
-) -> tuple[Training, Progress]:
+    given: Plan, worker: Worker, ranks: Ranks, page: ProgressRecord, stop: StopFlag
+) -> tuple[TrainingLoop, Progress]:
     """Everything ready for the first step, at the place where this generation resumes."""
     config, reader = given.config, given.reader
     worker, point = agree_on_resume(config, worker, ranks, page)
@@ -108,7 +108,7 @@ def assemble(
     model = compiled(model, wanted=config.model.compile_layers)
     layout = checkpoints.layout(point)
     guard = Guard(config.numerics)
-    watch = Watch(limit=guard.norm_limit)
+    watch = UpdateMonitor(limit=guard.norm_limit)
     engine = build_engine(config, given.settings, model, layout, watch)
     groups = groups_of(engine.module, config.model.layers, layout)
     if is_packed(reader):
@@ -130,7 +130,7 @@ def assemble(
     )
     orders = Orders(page)
     profiler = Profiler(config.profile, worker, page, engine.module, ranks.size)
-    training = Training(
+    training = TrainingLoop(
         config=config,
         ranks=ranks,
         engine=engine,
@@ -160,7 +160,7 @@ def assemble(
         profiler=profiler,
         replay=Replay(config, engine, ranks, reports.append) if replays else None,
         cross_check=check,
-        snapshots=Snapshots(
+        snapshots=EngineSnapshots(
             config.checkpoint, engine, ranks, page, resumed=point.checkpoint if point.snapshot else ""
         ),
     )
@@ -169,7 +169,7 @@ def assemble(
 
 
 def _metrics(
-    config: RunConfig, worker: Worker, page: WorkerPage, reports: list[Report], *, resumed_at: int
+    config: RunConfig, worker: Worker, page: ProgressRecord, reports: list[Report], *, resumed_at: int
 ) -> Metrics:
     return Metrics(
         worker.run,
@@ -183,9 +183,9 @@ def _metrics(
     )
 
 
-def _cadence(config: RunConfig, worker: Worker, point: ResumePoint) -> Cadence:
+def _cadence(config: RunConfig, worker: Worker, point: ResumePoint) -> SaveSchedule:
     failures = failures_so_far(worker.run) if worker.leads else None
-    cadence = Cadence(config.checkpoint, failures, clock=time.monotonic)
+    cadence = SaveSchedule(config.checkpoint, failures, clock=time.monotonic)
     if point.snapshot:
         cadence.resume(point.snapshot.manifest.facts, saved_step=point.saved_step)
     return cadence
@@ -205,7 +205,7 @@ def _tracking(config: RunConfig, worker: Worker, *, resumed_at: int) -> Tracking
 
 
 def _network(
-    given: Plan, worker: Worker, ranks: Ranks, point: ResumePoint, page: WorkerPage
+    given: Plan, worker: Worker, ranks: Ranks, point: ResumePoint, page: ProgressRecord
 ) -> torch.nn.Module:
     """The network: new, or at the first start of a run that asks for it with Hugging Face weights."""
     wanted = given.config.model
@@ -215,7 +215,7 @@ def _network(
     divided = given.settings["zero_optimization"]["stage"] == 3
     built = partial(page.enter, Phase.START)
     if begins and wanted.family == "deepseek_v4":  # published under other names, which transformers knows
-        with _failing_together(ranks):
+        with failing_together(ranks):
             model = load_weights(Path(wanted.init_from), given.shape)
         if divided:
             shard(model, given.settings, built)
@@ -231,7 +231,7 @@ def _network(
     )
 
 
-def batch_control(config: RunConfig, worker: Worker, ranks: Ranks, page: WorkerPage) -> BatchControl:
+def batch_control(config: RunConfig, worker: Worker, ranks: Ranks, page: ProgressRecord) -> BatchControl:
     """Who cuts the steps of this run."""
     batch = config.batch
     gauge = gauge_of(batch, page, ranks.device, leads=worker.leads) if batch.adaptive != "off" else Gauge()

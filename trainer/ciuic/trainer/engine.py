@@ -19,11 +19,11 @@ from ciuic.trainer.modeling.build import check_router_bias
 from ciuic.trainer.modeling.zero3_release import free_released_weights
 from ciuic.trainer.optim import used_parameters
 from ciuic.trainer.optim.grad_clip import (
-    Watch,
-    _overflow_huge_norms,
+    UpdateMonitor,
     guard_plain_step,
     guard_zero_step,
     limit_embedding,
+    overflow_huge_norms,
 )
 from ciuic.trainer.optim.muon import Muon, Part
 from ciuic.trainer.optim.param_groups import Layout, for_optimizer, groups_of
@@ -123,7 +123,7 @@ def build_engine(
     settings: dict[str, Any],
     model: torch.nn.Module,
     layout: Layout,
-    watch: Watch,
+    watch: UpdateMonitor,
 ) -> Any:
     """The engine around this model with its optimizer, ready to step or to load a checkpoint.
 
@@ -167,7 +167,7 @@ def build_engine(
             {p.name: Part(start=p.start, count=p.count, offset=p.offset) for p in places(engine)},
             engine.device,
         )
-    _overflow_huge_norms(engine.optimizer)
+    overflow_huge_norms(engine.optimizer)
     if config.numerics.spike_factor and not plain:
         guard_zero_step(engine.optimizer, watch)
     if config.numerics.embedding_clipping:

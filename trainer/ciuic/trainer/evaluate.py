@@ -15,7 +15,7 @@ from ciuic.trainer.data.packed_reader import IGNORED, LABELS, ConversationReader
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import ConfigError
 from ciuic.trainer.step import summed_loss
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 
 class Evaluation:
@@ -46,7 +46,7 @@ class Evaluation:
             )
         self._ranks = ranks
 
-    def loss(self, engine: Any, page: WorkerPage, *, step: int) -> float:
+    def loss(self, engine: Any, page: ProgressRecord, *, step: int) -> float:
         """Mean loss per supervised held-out token over all ranks, the same number on every rank."""
         engine.eval()
         total = 0.0

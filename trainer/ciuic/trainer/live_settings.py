@@ -9,7 +9,7 @@ from ciuic.config import RunConfig
 from ciuic.formats.protocol.live_settings import Hot, told
 from ciuic.trainer.batch.control import BatchControl
 from ciuic.trainer.engine import restore_clipping
-from ciuic.trainer.optim.grad_clip import Watch
+from ciuic.trainer.optim.grad_clip import UpdateMonitor
 from ciuic.trainer.profiling.capture import Profiler
 from ciuic.trainer.runtime.control import Orders
 from ciuic.trainer.runtime.distributed import Ranks
@@ -25,7 +25,7 @@ class HotSettings:
     config: RunConfig
     ranks: Ranks
     engine: Any
-    watch: Watch
+    watch: UpdateMonitor
     control: BatchControl
     orders: Orders
     profiler: Profiler

@@ -13,9 +13,9 @@ from ciuic.formats.data.sampling import Taken
 from ciuic.states import ExitCode, Phase
 from ciuic.trainer.batch.clock import Clock, clock_for
 from ciuic.trainer.batch.control import BatchControl
-from ciuic.trainer.checkpointing.interval import Cadence
+from ciuic.trainer.checkpointing.interval import SaveSchedule
 from ciuic.trainer.checkpointing.manager import Checkpoints
-from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic.trainer.checkpointing.memory.snapshots import EngineSnapshots
 from ciuic.trainer.data.batches import Batches, Window, _span
 from ciuic.trainer.engine import lower_scale
 from ciuic.trainer.evaluate import Evaluation
@@ -26,7 +26,7 @@ from ciuic.trainer.metrics import Metrics
 from ciuic.trainer.modeling.compilation import CompiledLayers, compiler_of
 from ciuic.trainer.modeling.moe_balance import Routers
 from ciuic.trainer.modeling.sparse_indexer import Indexers
-from ciuic.trainer.optim.grad_clip import Watch, weights_are_finite
+from ciuic.trainer.optim.grad_clip import UpdateMonitor, weights_are_finite
 from ciuic.trainer.optim.lr_schedule import Rates
 from ciuic.trainer.optim.step_guard import Guard, where
 from ciuic.trainer.profiling.capture import Profiler
@@ -34,14 +34,14 @@ from ciuic.trainer.runtime.control import Orders
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import NoMemoryError, NumericsError, TrainerError
 from ciuic.trainer.runtime.progress import Progress
-from ciuic.trainer.step import Instruments, Outcome, Wishes, refuse_broken_weights, take_step
+from ciuic.trainer.step import Instruments, Outcome, StepRequests, refuse_broken_weights, take_step
 from ciuic_hook.shared.measuring.batch_record import Record
 from ciuic_hook.shared.measuring.flops import flop_facts
 from ciuic_hook.shared.measuring.stopwatch import stopwatch
 from ciuic_hook.shared.progress import Capability
 from ciuic_hook.shared.snapshots.schedule import following
 from ciuic_hook.shared.training.session import Session
-from ciuic_progress import StopFlag, WorkerPage
+from ciuic_progress import ProgressRecord, StopFlag
 
 log = logging.getLogger(__name__)
 _CAPABILITIES = (
@@ -54,7 +54,7 @@ _CAPABILITIES = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Training:
+class TrainingLoop:
     """Everything a run trains with."""
 
     config: RunConfig
@@ -66,17 +66,17 @@ class Training:
     guard: Guard
     routers: Routers
     indexers: Indexers
-    watch: Watch
+    watch: UpdateMonitor
     evaluation: Evaluation | None
     checkpoints: Checkpoints
-    cadence: Cadence
+    cadence: SaveSchedule
     metrics: Metrics
-    page: WorkerPage
+    page: ProgressRecord
     stop: StopFlag
     orders: Orders
     hot: HotSettings
     profiler: Profiler
-    snapshots: Snapshots
+    snapshots: EngineSnapshots
     replay: Replay | None
     cross_check: CrossCheck
 
@@ -117,7 +117,7 @@ class Training:
             window, rates, outcome = self.step(progress, clock)
             self.page.region("settle")
             agreed, plan = outcome.agreed, self.control.plan
-            self.checkpoints.look(agreed)
+            self.checkpoints.poll(agreed)
             self.settle(outcome, window.taken, progress)
             progress = progress.after(window.taken, outcome.tokens)
             self.page.report(loss=outcome.loss, tokens=progress.tokens)
@@ -207,7 +207,7 @@ class Training:
     def _window_of(self, position: int, rank: int) -> Window:
         return self.batches.window(position, self.control.plan, rank)
 
-    def _take(self, step: int, clock: Clock, wishes: Wishes, window: Window) -> Outcome:
+    def _take(self, step: int, clock: Clock, wishes: StepRequests, window: Window) -> Outcome:
         instruments = Instruments(
             page=self.page,
             watch=self.watch,
@@ -228,7 +228,7 @@ class Training:
         own_files = partial(self.checkpoints.own_files, self.engine, progress)
         self.snapshots.take(replace(manifest, facts=facts), own_files, sound=self.watch.sound)
 
-    def save(self, progress: Progress, agreed: Wishes, *, loss: float, last: bool) -> None:
+    def save(self, progress: Progress, agreed: StepRequests, *, loss: float, last: bool) -> None:
         """Save this step, unless its weights are not fit to be kept."""
         started = time.perf_counter()
         refuse_broken_weights(self.ranks, self.watch, *self.ranks.sums(not self.watch.sound))

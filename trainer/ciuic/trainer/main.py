@@ -18,7 +18,7 @@ from ciuic.trainer.runtime.errors import ConfigError, TrainerError
 from ciuic.trainer.runtime.log import configure
 from ciuic.trainer.runtime.stop import install
 from ciuic.trainer.runtime.worker import Worker, worker_from_environment
-from ciuic_progress import StopFlag, WorkerPage, page_from_environment
+from ciuic_progress import ProgressRecord, StopFlag, page_from_environment
 
 
 def main() -> int:
@@ -53,7 +53,7 @@ def _parse() -> argparse.Namespace:
     return parser.parse_args([] if "CIUIC_RUN_DIR" in os.environ else None)
 
 
-def _run(worker: Worker, recipe: Path | None, page: WorkerPage, stop: StopFlag) -> ExitCode:
+def _run(worker: Worker, recipe: Path | None, page: ProgressRecord, stop: StopFlag) -> ExitCode:
     """Build everything, train, and close the communicators in an agreed end."""
     page.mark(step=0, phase=Phase.START)
     config = read_config(worker, recipe)

@@ -20,13 +20,13 @@ from ciuic.trainer.modeling.moe_balance import Load, Routers
 from ciuic.trainer.modeling.mtp import AheadDeepseekV3, take_ahead_loss
 from ciuic.trainer.modeling.sparse_indexer import Indexers
 from ciuic.trainer.modeling.varlen import segment_arguments
-from ciuic.trainer.optim.grad_clip import Watch, drop_gradient, forget_gradient
+from ciuic.trainer.optim.grad_clip import UpdateMonitor, drop_gradient, forget_gradient
 from ciuic.trainer.optim.step_guard import Fault, FaultKind, where
 from ciuic.trainer.profiling.summary import PART
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import NoMemoryError, NumericsError
 from ciuic_hook.shared.measuring.stopwatch import stopwatch
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 # torch's own type on a GPU; its allocator on a CPU raises a plain RuntimeError.
 _NO_MEMORY = ("out of memory", "DefaultCPUAllocator: can't allocate memory")
@@ -35,7 +35,7 @@ _AT_MINIMUM = "loss scale already at minimum"  # what DeepSpeed's scaler says wh
 
 
 @dataclass(frozen=True)
-class Wishes:
+class StepRequests:
     """What a rank wants or has to tell at a step; what one rank says holds for all.
 
     `stop`: save and leave. `save`: an order to save now. `due`: the rhythm of saves asks for one. `saving`: a save is
@@ -62,13 +62,13 @@ class Instruments:
     `verify` runs after it, if the loss is finite.
     """
 
-    page: WorkerPage
-    watch: Watch
+    page: ProgressRecord
+    watch: UpdateMonitor
     clock: Clock
     routers: Routers
     indexers: Indexers
     ahead_weight: float = 0.0
-    before_update: Callable[[Wishes], Wishes] | None = None
+    before_update: Callable[[StepRequests], StepRequests] | None = None
     verify: Callable[["Instruments"], None] | None = None
 
 
@@ -85,7 +85,7 @@ class Outcome:
     loss: float
     grad_norm: float
     tokens: int
-    agreed: Wishes
+    agreed: StepRequests
     fault: Fault | None = None
     loss_scale: float = 1.0
     balance_loss: float | None = None
@@ -135,7 +135,7 @@ def take_step(
     instruments: Instruments,
     *,
     step: int,
-    wishes: Wishes,
+    wishes: StepRequests,
 ) -> Outcome:
     """Train on one window; `step` steps have been done before it.
 
@@ -195,7 +195,7 @@ def take_step(
         own_loss=sums[0],
         grad_norm=gradient_norm(engine),
         tokens=int(tokens),
-        agreed=Wishes(*(number > 0 for number in told)),
+        agreed=StepRequests(*(number > 0 for number in told)),
         fault=fault,
         loss_scale=scale,
         balance_loss=balance / useful if routers.have_loss else None,
@@ -222,7 +222,7 @@ def _begin_again(engine: Any, ranks: Ranks, short: str) -> None:
     raise NoMemoryError(f"rank {who[0]}: {told[who[0]]}", who)
 
 
-def _agreed(ranks: Ranks, page: WorkerPage, *numbers: float) -> list[float]:
+def _agreed(ranks: Ranks, page: ProgressRecord, *numbers: float) -> list[float]:
     """The sums over all ranks."""
     page.region("agree")
     found = ranks.sums(*numbers)
@@ -278,7 +278,7 @@ def _accumulate(
     return [float(each) for each in sums.tolist()]
 
 
-def _update(engine: Any, watch: Watch) -> Fault | None:
+def _update(engine: Any, watch: UpdateMonitor) -> Fault | None:
     """Let DeepSpeed update the weights, or say why it did not. All ranks come to the same answer."""
     scale, watch.spike = loss_scale(engine), 0.0
     try:
@@ -298,7 +298,7 @@ def _update(engine: Any, watch: Watch) -> Fault | None:
     return Fault(kind=FaultKind.NOT_FINITE, text="the gradient norm is not finite")
 
 
-def refuse_broken_weights(ranks: Ranks, watch: Watch, unsound: float) -> None:
+def refuse_broken_weights(ranks: Ranks, watch: UpdateMonitor, unsound: float) -> None:
     """End the training when `unsound` ranks, summed over all, have weights that are not finite.
 
     Asked together with the next step's first agreement, and before a save: such weights neither train on nor last.

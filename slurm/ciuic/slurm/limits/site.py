@@ -10,7 +10,7 @@ from ciuic.slurm.scheduler.squeue import Ask
 
 Record = Mapping[str, str]
 SLURM_S = 5.0  # for all questions together
-_PARTITIONS = ("scontrol", "--all", "--oneliner", "show", "partition")
+PARTITIONS = ("scontrol", "--all", "--oneliner", "show", "partition")
 _LIMITS = ("MaxWall", "MaxTRES", "MaxTRESPerNode", "GrpTRES")
 _QOS = ("Name", "Flags", *_LIMITS, "MaxTRESPU", "MaxTRESPA")
 _ASSOCIATION = ("Cluster", "DefaultAccount", "Account", "Partition", "DefaultQOS", "QOS", *_LIMITS)
@@ -60,7 +60,7 @@ class Site:
 
 def read_site(ask: Ask) -> Site:
     """Empty if the controller does not answer."""
-    partitions = parse_partitions(_output(ask, *_PARTITIONS) or "")
+    partitions = parse_partitions(_output(ask, *PARTITIONS) or "")
     if not partitions:
         return Site()
     config = parse_config(_output(ask, "scontrol", "show", "config") or "")
@@ -89,7 +89,7 @@ def local_cluster(ask: Ask) -> str:
     return parse_config(_output(ask, "scontrol", "show", "config") or "").get("ClusterName", "")
 
 
-def _max_script_size(ask: Ask) -> int:
+def max_script_size(ask: Ask) -> int:
     """In bytes; Slurm's default if the site names none or does not answer."""
     found = re.search(r"(?i)\bmax_script_size=(\d{1,9})", _output(ask, "scontrol", "show", "config") or "")
     return int(found[1]) if found else 4 << 20

@@ -122,7 +122,7 @@ def values(options: Sequence[Option]) -> dict[str, str]:
     return {option.name: option.value or "" for option in options}
 
 
-def _is_container_option(name: str) -> bool:
+def is_container_option(name: str) -> bool:
     """Of Slurm, pyxis or the CSCS container engine."""
     return name.startswith(("container", "no-container")) or name == "environment"
 

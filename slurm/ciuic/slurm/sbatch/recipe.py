@@ -11,14 +11,14 @@ from ciuic.config import ConfigError, Problem
 from ciuic.config.recipe.names import run_name
 from ciuic.formats.layout import RunDir
 from ciuic.messages import Message
-from ciuic.slurm.limits.site import _max_script_size, local_cluster
+from ciuic.slurm.limits.site import local_cluster, max_script_size
 from ciuic.slurm.sbatch import header, review, stored
 from ciuic.slurm.sbatch.concealed import conceal_options, conceal_script
 from ciuic.slurm.sbatch.options import MissingValueError, NotAnOptionError, Option, effective, parse, values
 from ciuic.slurm.sbatch.resources import job_settings
 from ciuic.slurm.sbatch.syntax import syntax_error
 from ciuic.slurm.scheduler.squeue import Ask
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.system.errors import plainly, warning
 
 _SLURM_S = 5.0
@@ -53,8 +53,8 @@ def from_script(
     Raises:
         ConfigError: sbatch would refuse the script, or it cannot be supervised.
     """
-    ask = ask or Patience(_SLURM_S)
-    text, converted = _read(path, _max_script_size(ask))
+    ask = ask or QueryDeadline(_SLURM_S)
+    text, converted = _read(path, max_script_size(ask))
     found = list(_for_this_cluster(_options(path, text, options, environment), ask))
     given = values(found)
     if problems := list(review.refusals(given, text, path)):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ciuic.config.sections.job import Job
 from ciuic.slurm.sbatch.header import directive
-from ciuic.slurm.sbatch.options import Option, _is_container_option, values
+from ciuic.slurm.sbatch.options import Option, is_container_option, values
 from ciuic.slurm.sbatch.shell import DETECT_GRACE
 from ciuic.slurm.sbatch.stored import Submission
 from ciuic.slurm.sbatch.warning_signal import parse_signal
@@ -43,7 +43,7 @@ class Attempt:
 def script_options(submission: Submission, job: Job, attempt: Attempt) -> list[Option]:
     """The user's options, changed only by `--set` and where supervision needs it."""
     given = values(submission.options)
-    own = [item for item in submission.options if not (item.name in _OURS or _is_container_option(item.name))]
+    own = [item for item in submission.options if not (item.name in _OURS or is_container_option(item.name))]
     options = _with_settings(own, submission, job)
     if attempt.continues:
         options = [item for item in options if item.name not in {*_UNTIL_STARTED, "open-mode"}]

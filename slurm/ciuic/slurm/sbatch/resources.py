@@ -28,7 +28,7 @@ def job_settings(given: Mapping[str, str], default_time: Callable[[str], str]) -
             for key in ("partition", "account", "qos")
             if re.fullmatch(r"[A-Za-z0-9_.,:@/+=-]+", given.get(key, ""))
         },
-        "nodes": _least_nodes(given),
+        "nodes": least_nodes(given),
         "ranks_per_node": min(_number(given, "ntasks-per-node") or 1, gpus or _MOST_RANKS, _MOST_RANKS),
         "gpus_per_node": gpus,
         "time_limit_min": limit,
@@ -51,7 +51,7 @@ def _number(given: Mapping[str, str], name: str) -> int:
     return int(found[0]) if found else 0
 
 
-def _least_nodes(given: Mapping[str, str]) -> int:
+def least_nodes(given: Mapping[str, str]) -> int:
     tasks, per_node = _number(given, "ntasks"), _number(given, "ntasks-per-node")
     nodes = max(_number(given, "nodes"), len(set(hostlist.expand(given.get("nodelist", "")))))
     nodes = nodes or (-(-tasks // per_node) if per_node else 1)
@@ -67,7 +67,7 @@ def _gpus_per_node(given: Mapping[str, str]) -> int:
     if "gpus-per-node" in given:
         return _count(given["gpus-per-node"])
     tasks = _number(given, "ntasks-per-node")
-    if "gpus-per-task" in given and tasks and _number(given, "ntasks") in {0, tasks * _least_nodes(given)}:
+    if "gpus-per-task" in given and tasks and _number(given, "ntasks") in {0, tasks * least_nodes(given)}:
         return tasks * _count(given["gpus-per-task"])
     return _count(given["gpus"]) if "gpus" in given and given.get("nodes") == "1" else 0
 

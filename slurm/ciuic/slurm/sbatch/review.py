@@ -9,8 +9,8 @@ from ciuic.config import Problem
 from ciuic.messages import Message
 from ciuic.slurm.sbatch import header
 from ciuic.slurm.sbatch.commands import calls, command_lines, starts_work_through_ssh
-from ciuic.slurm.sbatch.options import _is_container_option
-from ciuic.slurm.sbatch.resources import _least_nodes, _number
+from ciuic.slurm.sbatch.options import is_container_option
+from ciuic.slurm.sbatch.resources import _number, least_nodes
 from ciuic.slurm.sbatch.warning_signal import parse_signal
 from ciuic.system.secrets import conceal
 
@@ -44,11 +44,11 @@ def refusals(given: Mapping[str, str], text: str, path: PurePath) -> Iterator[Pr
 
 def _container_refusal(given: Mapping[str, str], text: str) -> Iterator[Problem]:
     """A script of one task can run as a step in its container, while the agent stays outside."""
-    names = list(filter(_is_container_option, given))
+    names = list(filter(is_container_option, given))
     if not names:
         return
     steps = any(PurePath(program).name == "srun" for program, _ in calls(text))
-    several = max(_least_nodes(given), _number(given, "ntasks"), _number(given, "ntasks-per-node")) > 1
+    several = max(least_nodes(given), _number(given, "ntasks"), _number(given, "ntasks-per-node")) > 1
     if steps or several or {"container", "container-id"} & set(names):  # an OCI bundle may hide the script
         words = shlex.join(f"--{name}={given[name]}".removesuffix("=") for name in names)
         edit = f"srun {conceal(words, {})[0]} ..."
@@ -88,7 +88,7 @@ def remarks(given: Mapping[str, str], text: str) -> Iterator[str]:
 
 
 def _about_options(given: Mapping[str, str], text: str) -> Iterator[str]:
-    if any(map(_is_container_option, given)):
+    if any(map(is_container_option, given)):
         yield Message("sbatch.container_step")
     if "signal" in given:
         yield Message("sbatch.signal", value=given["signal"])

@@ -11,7 +11,7 @@ from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import read_claim
 from ciuic.messages import Message
 from ciuic.slurm import local_jobs
-from ciuic.slurm.job import JobRecord, _allocation_of, readable_job, submission_lock
+from ciuic.slurm.job import JobRecord, allocation_of, readable_job, submission_lock
 from ciuic.slurm.location import attempt_numbers, submitted_as
 from ciuic.slurm.sbatch.stored import job_name
 from ciuic.slurm.scheduler import squeue
@@ -19,7 +19,7 @@ from ciuic.slurm.scheduler import steps as _steps
 from ciuic.slurm.scheduler.job_states import Row
 from ciuic.slurm.scheduler.platform import PlatformQueue
 from ciuic.slurm.scheduler.queue import Job, LocalQueue, SlurmQueue, of_attempt
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.states import JobState
 from ciuic.system.files import lock_is_held
 
@@ -61,7 +61,7 @@ def live_jobs(
     `slurm`: the executor of attempts whose record is damaged. `ended`: attempts that need no proof of their end.
     `journalled`: job ids by attempt, for attempts whose directory is lost.
     """
-    known, ask = submitted_as(run), Patience(ASK_S)
+    known, ask = submitted_as(run), QueryDeadline(ASK_S)
     journalled = journalled or {}
     numbers, found = sorted({*attempt_numbers(run), *journalled}), []
     for number in numbers:
@@ -71,13 +71,13 @@ def live_jobs(
         )
         # An attempt starts only after the one before it has ended.
         settled = number in ended or number != numbers[-1]
-        if _allocation_of(run, number, job.job_id):
+        if allocation_of(run, number, job.job_id):
             jobs = _in_allocation(job, ask, settled=settled)
         elif executor_of(record).scheduler if record else slurm:
             jobs = _in_slurm(run, job, squeue.jobs_or_reason(ask), settled=settled)
         elif record and executor_of(record).nodes_join:
             job = Job(run=run, attempt=number, job_id=job.job_id)
-            over = settled or _PLATFORM.look([job])[job.key].state.ended
+            over = settled or _PLATFORM.poll([job])[job.key].state.ended
             jobs = [] if over else [LiveJob(job=job, slurm=False, joined=True)]
         else:
             jobs = _local(run, job, record, settled=settled)
@@ -91,7 +91,7 @@ def jobs_named(run_id: str, *, slurm: bool) -> list[str]:
     """Job ids or pids that run under this run id, whichever directory they were started from."""
     if slurm:
         tag = re.compile(rf"ciuic:{re.escape(run_id)}:a\d+\Z")
-        rows = squeue.list_jobs(Patience(ASK_S)) or []
+        rows = squeue.list_jobs(QueryDeadline(ASK_S)) or []
         return [row.job_id for row in rows if row.state.alive and tag.search(row.comment)]
     return [str(pid) for pid, run, _ in local_jobs.agents() if run.path.name == run_id]
 
@@ -121,7 +121,7 @@ def _in_slurm(run: RunDir, job: Job, rows: list[Row] | str, *, settled: bool) ->
     ]
 
 
-def _in_allocation(job: Job, ask: Patience, *, settled: bool) -> list[LiveJob]:
+def _in_allocation(job: Job, ask: QueryDeadline, *, settled: bool) -> list[LiveJob]:
     steps = _steps.steps_of(job.run, job.attempt, ask)
     if steps is None and not settled:
         return [LiveJob(job=job, slurm=True, doubt=Message("scheduler.no_response", tool="squeue"))]

@@ -13,7 +13,7 @@ from ciuic.slurm.location import run_arguments
 from ciuic.slurm.scheduler import squeue, steps
 from ciuic.slurm.scheduler.live_jobs import ASK_S
 from ciuic.slurm.scheduler.queue import Job, LocalQueue, SlurmQueue
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.system.process_tree import environment_of
 
 _TAG = re.compile(r"ciuic:([a-z0-9-]+):a(\d+)\Z")
@@ -31,7 +31,7 @@ class Orphan:
         """False if Slurm did not hear of it."""
         job = Job(run=self.run, attempt=self.attempt, job_id=self.job_id)
         if "." in self.job_id:
-            return steps.cancel(self.run, self.attempt, Patience(ASK_S), force=force)
+            return steps.cancel(self.run, self.attempt, QueryDeadline(ASK_S), force=force)
         return (SlurmQueue() if self.job_id else LocalQueue()).cancel(job, force=force)
 
 
@@ -44,7 +44,7 @@ def find_orphans(root: Root, *, slurm: bool, known: Sequence[Orphan] = ()) -> li
     """Those of this root. `slurm`: whether to ask it too; while it is silent, its `known` jobs count as running."""
     found = list(_local(root))
     if slurm:
-        ask = Patience(ASK_S)
+        ask = QueryDeadline(ASK_S)
         found += _in_slurm(root, ask)
         found += [item for item in known if item.job_id] if ask.silent else []
     return list(dict.fromkeys(found))
@@ -61,7 +61,7 @@ def _local(root: Root) -> Iterator[Orphan]:
             yield Orphan(run=run, attempt=attempt)
 
 
-def _in_slurm(root: Root, ask: Patience) -> Iterator[Orphan]:
+def _in_slurm(root: Root, ask: QueryDeadline) -> Iterator[Orphan]:
     """A tag names the run but not its root. A job's script has the whole path, and a step's name a digest of it."""
     for row in squeue.list_jobs(ask) or []:
         if row.state.alive and (tag := _TAG.search(row.comment)) and _deleted(run := root.run(tag[1])):

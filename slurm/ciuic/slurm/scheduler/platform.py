@@ -63,7 +63,7 @@ class PlatformQueue:
         self._clock = clock
         self._silences: dict[Path, Silence] = {}
 
-    def look(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
+    def poll(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
         found = {}
         for job in jobs:
             try:

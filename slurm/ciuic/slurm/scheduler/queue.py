@@ -9,17 +9,17 @@ from typing import Protocol
 
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import read_claim
-from ciuic.formats.protocol.heartbeat import Beat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, read_beat
 from ciuic.messages import Message
 from ciuic.slurm import local_jobs
-from ciuic.slurm.job import JobRecord, _allocation_of, read_job
+from ciuic.slurm.job import JobRecord, allocation_of, read_job
 from ciuic.slurm.location import job_paths
 from ciuic.slurm.sbatch.shell import ENDING
 from ciuic.slurm.sbatch.stored import job_name
 from ciuic.slurm.scheduler import nodes, squeue
 from ciuic.slurm.scheduler import steps as _steps
 from ciuic.slurm.scheduler.job_states import Row
-from ciuic.slurm.scheduler.timeouts import Patience, unheard
+from ciuic.slurm.scheduler.timeouts import QueryDeadline, unheard
 from ciuic.slurm.submission.request import attempt_tag
 from ciuic.states import ExitCode, JobState
 from ciuic.system.files import lock_is_held
@@ -65,7 +65,7 @@ class JobSeen:
 class QueueClient(Protocol):
     """Where jobs run."""
 
-    def look(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
+    def poll(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
         """State of each of these jobs, by `Job.key`. What cannot be learned is UNKNOWN; nothing is raised."""
         ...
 
@@ -80,8 +80,8 @@ class QueueClient(Protocol):
 class LocalQueue:
     """Jobs on this machine. Life is the agents' flocks; /proc is asked about what has no agent yet."""
 
-    def look(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
-        return {job.key: self._look(job) for job in jobs}
+    def poll(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
+        return {job.key: self._poll(job) for job in jobs}
 
     def cancel(self, job: Job, *, force: bool) -> bool:
         for run in job_paths(job.run):
@@ -100,7 +100,7 @@ class LocalQueue:
                 local_jobs.end(job.run, job.attempt, item, signal.SIGTERM if gently else signal.SIGKILL)
             signalled += found
 
-    def _look(self, job: Job) -> JobSeen:
+    def _poll(self, job: Job) -> JobSeen:
         try:
             return self._look_closely(job)
         except (OSError, ValueError) as error:
@@ -147,7 +147,7 @@ def _as_agents_ended(job: Job, reason: str) -> JobSeen:
     return JobSeen(state=state, reason=reason, job_id=job.job_id, exit=str(codes[-1]) if codes else "")
 
 
-def read_beats(run: RunDir, attempt: int) -> list[Beat]:
+def read_beats(run: RunDir, attempt: int) -> list[Heartbeat]:
     """The newest readable beat of every node of the attempt."""
     with contextlib.suppress(FileNotFoundError):
         paths = sorted(run.attempt(attempt).beats.iterdir())
@@ -163,14 +163,14 @@ class SlurmQueue:
         self._own_patience = ask is squeue.ask
         self._ended: dict[Job, JobSeen] = {}
 
-    def look(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
+    def poll(self, jobs: Sequence[Job]) -> Mapping[tuple[str, int], JobSeen]:
         rows = squeue.jobs_or_reason(self._ask)
         if isinstance(rows, str):
             return {job.key: JobSeen(state=JobState.UNKNOWN, reason=rows, job_id=job.job_id) for job in jobs}
         steps = {
             job.key: self._step_seen(job, allocation, rows)
             for job in jobs
-            if (allocation := _allocation_of(job.run, job.attempt, job.job_id))
+            if (allocation := allocation_of(job.run, job.attempt, job.job_id))
         }
         chosen = {job: _choose(job, of_attempt(job, rows)) for job in jobs if job.key not in steps}
         ending = [
@@ -209,7 +209,7 @@ class SlurmQueue:
         return before if row is None or (row.state.ended and row.job_id == before.job_id) else None
 
     def cancel(self, job: Job, *, force: bool) -> bool:
-        if _allocation_of(job.run, job.attempt, job.job_id):
+        if allocation_of(job.run, job.attempt, job.job_id):
             return _steps.cancel(job.run, job.attempt, self._hurried(), force=force)
         # The batch script of a completed run answers SIGTERM with exit code 0. A cancel would hold `afterok` back.
         completed = os.access(job.run.attempt(job.attempt).completed, os.F_OK)
@@ -224,7 +224,7 @@ class SlurmQueue:
 
     def _hurried(self) -> squeue.Ask:
         """For questions on whose answer a round waits."""
-        return Patience(CANCEL_S) if self._own_patience else self._ask
+        return QueryDeadline(CANCEL_S) if self._own_patience else self._ask
 
     def _seen(self, job: Job, row: Row | None, known: Mapping[str, nodes.NodeRow]) -> JobSeen:
         """`known`: the nodes of all ending jobs."""

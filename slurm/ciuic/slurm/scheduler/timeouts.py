@@ -21,7 +21,7 @@ _SILENT = re.compile(
 )
 
 
-class Patience:
+class QueryDeadline:
     """Slurm's clients, all together for so many seconds from the first question on. Each question is asked once.
 
     `silent`: why there is no answer, "" while there was one to each question.

@@ -17,8 +17,8 @@ from ciuic.slurm.sbatch.request import batch_script
 from ciuic.slurm.sbatch.spares import MEMBERS
 from ciuic.slurm.scheduler import squeue
 from ciuic.slurm.scheduler import steps as _steps
-from ciuic.slurm.scheduler.timeouts import Patience, unheard
-from ciuic.slurm.submission.request import _SRUN, Request, build_request
+from ciuic.slurm.scheduler.timeouts import QueryDeadline, unheard
+from ciuic.slurm.submission.request import SRUN, Request, build_request
 from ciuic.slurm.submitit_entry import START_AGENT
 from ciuic.system import hostlist
 from ciuic.system.installation import module_command
@@ -50,7 +50,7 @@ def read_allocation(job_id: str) -> Allocation | None:
     Raises:
         OSError: Slurm does not answer.
     """
-    ask = Patience(_ASK_S)
+    ask = QueryDeadline(_ASK_S)
     answer = ask(["scontrol", "--all", "-o", "show", "job", job_id])
     if answer is None or (answer.code and "invalid job id" not in answer.err.lower()):
         raise OSError(ask.silent if unheard(answer) or answer is None else answer.err.strip())
@@ -137,7 +137,7 @@ def step_command(run: RunDir, job: Job, request: Request, attempt: int, allocati
         f"--output={request.folder}/%j_%t_log.out",
         "--open-mode=append",
         f"--chdir={job.workdir or run.path}",
-        *_SRUN,
+        *SRUN,
         *task,
     ]
 

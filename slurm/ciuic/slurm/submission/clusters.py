@@ -6,7 +6,7 @@ from ciuic.config.sections.job import Job
 from ciuic.messages import Message
 from ciuic.slurm.limits.site import SLURM_S, local_cluster
 from ciuic.slurm.scheduler.squeue import Ask
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 
 _OPTIONS = ("cluster", "clusters")
 
@@ -14,7 +14,7 @@ _OPTIONS = ("cluster", "clusters")
 def cluster_problems(job: Job, ask: Ask | None = None) -> list[Problem]:
     """Unless the job names no cluster or the local one."""
     named = {key: job.sbatch[key] for key in _OPTIONS if key in job.sbatch and executor_of(job).scheduler}
-    local = local_cluster(ask or Patience(SLURM_S)) if named else ""
+    local = local_cluster(ask or QueryDeadline(SLURM_S)) if named else ""
     code = "sbatch.other_cluster" if local else "limits.cluster_unknown"
     return [
         Problem(where=f"job.sbatch.{key}", what=Message(code, name=name))

@@ -28,7 +28,7 @@ from ciuic.formats.protocol.non_finite import first_nan_after
 from ciuic.messages import Message
 from ciuic.slurm import search_paths, standard_input
 from ciuic.slurm.scheduler.find import Finding, find_attempt
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.slurm.submission import environment, submit
 from ciuic.slurm.submission.clusters import cluster_problems
 from ciuic.slurm.submission.container import inside
@@ -71,7 +71,7 @@ def create_run(
         ConfigError: the configuration asks for what cannot be submitted from here, or the model cannot be downloaded.
         OSError: the directory cannot be written, or one with this `run_id` exists.
     """
-    problems = submission_problems(config, root) or _fetch_model(config)
+    problems = submission_problems(config, root) or fetch_model(config)
     if problems:
         raise ConfigError(config.run.name, problems)
     privacy.make_root(root)
@@ -132,7 +132,7 @@ def submission_problems(config: RunConfig, root: Path) -> list[Problem]:
     return found
 
 
-def _fetch_model(config: RunConfig) -> list[Problem]:
+def fetch_model(config: RunConfig) -> list[Problem]:
     """Download the weights of a hub model here: compute nodes may have no network."""
     if config.model.init_from and not config.job.command:
         try:
@@ -175,12 +175,12 @@ def _submit_first(run: RunDir, config: RunConfig, journal: Journal) -> Outcome:
     ):
         answer = submit.submit_attempt(run, config, 1, stdin=stdin)
     # Only here: for a later attempt, the same error means that the supervisor's environment lacks SLURM_CONF.
-    if isinstance(answer, submit.SubmitFailed) and (why := submit._unconfigured(answer.reason)):  # noqa: SLF001
+    if isinstance(answer, submit.SubmitFailed) and (why := submit.unconfigured(answer.reason)):
         journal.append(SubmitFailed(attempt=1, reason=why, permanent=True))
         journal.append(StateChanged(state=RunState.FAILED, reason=why))
         return Outcome(run=run, problem=why)
     if isinstance(answer, submit.SubmitFailed) and answer.doubtful:
-        found = find_attempt(run, 1, Patience(FIND_S))
+        found = find_attempt(run, 1, QueryDeadline(FIND_S))
         if found.finding is Finding.FOUND:
             journal.append(AttemptSubmitted(attempt=1, job_id=found.job_id, adopted=True))
             return Outcome(run=run, job_id=found.job_id)

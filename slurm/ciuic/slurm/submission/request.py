@@ -36,7 +36,7 @@ EXPORTED = (
 _FOR_CLIENTS = ("LD_LIBRARY_PATH", "SLURM_CONF_SERVER", "KRB5CCNAME")
 # --wait=0 and --kill-on-bad-exit=0: with srun's other choices the first exit 75 kills its neighbours in the middle of
 # their save. --no-kill: the step survives the loss of a node. --export=ALL: whatever SLURM_EXPORT_ENV says.
-_SRUN = ("--export=ALL", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")
+SRUN = ("--export=ALL", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")
 
 PICKLE = "agent.pkl"
 
@@ -92,7 +92,7 @@ class Request:
             "wckey": "",
             "stderr_to_stdout": True,
             "setup": self._setup(),
-            "srun_args": [*_SRUN, *self._tasks(), *self.container],
+            "srun_args": [*SRUN, *self._tasks(), *self.container],
             "additional_parameters": self._additional(),
         }
         return {key: value for key, value in wanted.items() if value is not None}

@@ -200,7 +200,7 @@ def classify(error: str) -> SubmitFailed:
     return SubmitFailed(reason=reason, permanent=permanent, doubtful=doubtful)
 
 
-def _unconfigured(error: str) -> str:
+def unconfigured(error: str) -> str:
     """The message for a client that knows no cluster, else "". A controller that is down causes other errors."""
     said = next((sign for sign in _NO_CLUSTER if sign in error), "")
     return said and Message("submit.unconfigured", why=Message(_NO_CLUSTER[said]))

@@ -25,7 +25,7 @@ from ciuic.slurm.limits.demand import demand_of
 from ciuic.slurm.limits.review import possible_spares
 from ciuic.slurm.limits.site import SLURM_S, read_site
 from ciuic.slurm.sbatch.stored import read_submission
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.slurm.search_paths import stored_paths
 from ciuic.slurm.submission.batch import BatchSubmission
 from ciuic.slurm.submission.request import PICKLE, Request, build_request
@@ -74,7 +74,7 @@ def _submit_to_slurm(request: Request, run: RunDir, attempt: int, job: Job) -> d
     if job.image and (path := stored_paths(run).get("PATH")):
         request = replace(request, setup=(f'export PATH={shlex.quote(path)}:"$PATH"', *request.setup))
     spares = job.spare_nodes and possible_spares(
-        read_site(Patience(SLURM_S)), demand_of(job, read_submission(run)), job.spare_nodes
+        read_site(QueryDeadline(SLURM_S)), demand_of(job, read_submission(run)), job.spare_nodes
     )
     answer = submit(spares)
     error = answer.get("error", "")

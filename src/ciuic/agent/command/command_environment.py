@@ -6,8 +6,8 @@ from pathlib import Path
 
 from ciuic.agent.workers.environment import (
     Placement,
-    _retry_variables,
     network_variables,
+    retry_variables,
     worker_environment,
 )
 from ciuic.agent.workers.launch import Launch
@@ -111,7 +111,7 @@ def for_joined(
         added |= {"RANK": str(place.node_rank), "WORLD_SIZE": str(place.nodes)}
     if config.node.interface or not given.master:
         added |= network_variables(own, launch.link)
-    return added | own | _retry_variables(launch.control)
+    return added | own | retry_variables(launch.control)
 
 
 def _with_recorder(job: Job, worker: Mapping[str, str]) -> dict[str, str]:

@@ -9,19 +9,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ciuic.agent.command.checkpoints.arguments import arguments_for
-from ciuic.agent.command.checkpoints.ledger import Ledger, Mailbox
+from ciuic.agent.command.checkpoints.ledger import Ledger, SharedMemoryLedger
 from ciuic.agent.command.checkpoints.protector import CheckpointProtector
 from ciuic.agent.command.checkpoints.trust import Finiteness
 from ciuic.agent.identity import Identity
 from ciuic.config import RunConfig
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import read_control, read_go
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.non_finite import alerts_only
 from ciuic.messages import Message
 from ciuic.system import nfs
 from ciuic_hook.shared.programs import Found
-from ciuic_hook.shared.saves.ledger import Entry, Kind, newest, of_kind, resume_point
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, newest, of_kind, resume_point
 from ciuic_hook.shared.training.choice import Rules
 
 VARIABLE = "CIUIC_CHECKPOINT"
@@ -77,7 +77,7 @@ class CheckpointRelay:
     ) -> None:
         self._run, self._attempt, self._config, self._me, self._tell = run, attempt, config, me, tell
         self._mailbox = (
-            Mailbox(run, attempt, config, me.node, snapshot_socket) if config.job.command else None
+            SharedMemoryLedger(run, attempt, config, me.node, snapshot_socket) if config.job.command else None
         )
         self._notes: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._generation = 0
@@ -90,7 +90,7 @@ class CheckpointRelay:
         self._stop, self._wake = threading.Event(), threading.Event()
         self._ending = self._completed = False
         self.finiteness = (0, Finiteness())  # the newest generation that has started, and its state
-        self.peers: Mapping[str, Beat] = {}
+        self.peers: Mapping[str, Heartbeat] = {}
 
     @property
     def ready(self) -> bool:
@@ -115,7 +115,7 @@ class CheckpointRelay:
         """Record what program this is, on the first node."""
         if self._mailbox is not None and self._leads(self._generation):
             Ledger(self._run).add(
-                Entry(Kind.PROGRAM, self._attempt, self._generation, source=found._asdict())
+                LedgerEntry(Kind.PROGRAM, self._attempt, self._generation, source=found._asdict())
             )
             self._mailbox.fill(self._generation)
 
@@ -140,7 +140,7 @@ class CheckpointRelay:
         self._mailbox.remove()
         self._mailbox = None
 
-    def _advance(self, mailbox: Mailbox, now: float, *, running: bool) -> None:
+    def _advance(self, mailbox: SharedMemoryLedger, now: float, *, running: bool) -> None:
         generation = self._generation
         if self._idle_in < generation:
             if running:

@@ -16,9 +16,9 @@ from ciuic.states import ExitCode
 from ciuic.system import files
 from ciuic.system.process_tree import Process, ancestors, current, descendants, kill, read_table
 from ciuic_hook.shared import warm_protocol
-from ciuic_hook.shared.process_role import _restart_path, is_launcher
+from ciuic_hook.shared.process_role import is_launcher, restart_path
 from ciuic_hook.shared.record import RankRecord
-from ciuic_hook.shared.saves.ledger import Entry, Kind, is_resumed, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, is_resumed, of_kind
 
 _PATIENCE_S = 30.0  # for the keepers to answer, and for the ranks to exit
 _INPUTS = (".sh", ".bash", ".sbatch", ".slurm", ".py", ".yaml", ".yml", ".json", ".toml")
@@ -37,7 +37,7 @@ def _failed_or_running(watch: ScriptWatch) -> list[Rank]:
 
 
 def obstacle(
-    watch: ScriptWatch, config: RunConfig, entries: list[Entry], endless: str, *, batch: bool
+    watch: ScriptWatch, config: RunConfig, entries: list[LedgerEntry], endless: str, *, batch: bool
 ) -> str:
     """Why the job's processes on this node must all start again; empty if the ranks are enough.
 
@@ -148,7 +148,7 @@ class WarmRestart:
         variables = "\0".join(
             f"{name}={environment.get(name, '')}" for name in sorted(warm_protocol.CHANGING)
         )
-        files.replace_file(Path(_restart_path(str(self._hook), node)), os.fsencode(variables))
+        files.replace_file(Path(restart_path(str(self._hook), node)), os.fsencode(variables))
         order(self._hook, (keeper.pid for keeper in self._keepers), warm_protocol.START, self._generation)
 
     def _answered(self) -> bool:

@@ -15,7 +15,7 @@ from ciuic.agent.command.ranks.save_request import SaveRequest
 from ciuic.agent.command.ranks.state import Event
 from ciuic.agent.command.ranks.watch import ScriptWatch
 from ciuic.agent.command.resume import CheckpointRelay, Resume, prepare_resume
-from ciuic.agent.command.sbatch.job import BatchJob, _continue_batch_job
+from ciuic.agent.command.sbatch.job import BatchJob, continue_batch_job
 from ciuic.agent.command.sbatch.requeue import JobIdLinks, restart_variables
 from ciuic.agent.command.setup_lines import with_setup
 from ciuic.agent.command.warm_restart import WarmRestart, obstacle, order, ranks_of
@@ -23,19 +23,19 @@ from ciuic.agent.containment import contained
 from ciuic.agent.heartbeat import Report
 from ciuic.agent.identity import Identity
 from ciuic.agent.workers.code_recorder import CodeRecorder
-from ciuic.agent.workers.environment import Placement, _retry_variables, worker_environment
+from ciuic.agent.workers.environment import Placement, retry_variables, worker_environment
 from ciuic.agent.workers.group import WorkerGroup
 from ciuic.agent.workers.job_processes import JobProcesses
 from ciuic.agent.workers.launch import Launch, place_of
-from ciuic.agent.workers.output import WorkerOutput, _continue_output
+from ciuic.agent.workers.output import WorkerOutput, continue_output
 from ciuic.agent.workers.progress_records import hook_directory, keep_page_directory, remove_hook
 from ciuic.agent.workers.worker import Watched, new_worker
-from ciuic.agent.workers.workload import Outlook, Workload
+from ciuic.agent.workers.workload import ProgramStatus, Workload
 from ciuic.config import RunConfig
 from ciuic.formats.layout import AttemptDir, RunDir
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.heartbeat import Heartbeat
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.formats.run_id import SIGTERM_MARKER
 from ciuic.messages import Message
 from ciuic.slurm import standard_input
@@ -93,9 +93,9 @@ class CustomScript(Workload):
         return [worker for worker in self._watch.workers if worker.alive] if self._watch else ()
 
     @property
-    def outlook(self) -> Outlook:
-        found = self._watch.outlook if self._watch else Outlook()
-        training = self._watch.training if self._watch else Training()
+    def outlook(self) -> ProgramStatus:
+        found = self._watch.outlook if self._watch else ProgramStatus()
+        training = self._watch.training if self._watch else TrainingStatus()
         cut_short = training.out_of_time or (self._signalled and training.step < training.total)
         return replace(
             found,
@@ -169,10 +169,10 @@ class CustomScript(Workload):
     def _continue(self, launch: Launch, watch: ScriptWatch, now: float) -> None:
         """Watch the commands of the last generation in this one."""
         if self._batch is not None:
-            _continue_batch_job(self._batch, launch.pages)
+            continue_batch_job(self._batch, launch.pages)
         for local_rank, old in self._group.workers.items():
             place = place_of(launch, local_rank)
-            _continue_output(old.output, place.generation)
+            continue_output(old.output, place.generation)
             worker = new_worker(Path(place.page), old.output, rank=old.rank, local_rank=local_rank, now=now)
             self._group.workers[local_rank], worker.pid = worker, old.pid
             old.page.close()
@@ -235,7 +235,7 @@ class CustomScript(Workload):
             )
         if job.launch_mode == "once":
             own = command_environment.for_once(self._config, os.environ, base, place, local=self._me.local)
-            return own | _retry_variables(launch.control)
+            return own | retry_variables(launch.control)
         worker = worker_environment(base, place, launch.control, launch.link)
         if job.launch_mode == "node":
             return command_environment.for_node(job, worker, place, launch.go.members, os.environ)
@@ -265,7 +265,7 @@ class CustomScript(Workload):
             return environment, ""
 
     def poll(
-        self, now: float, generation: int, peers: Mapping[str, Beat], *, signalled: bool
+        self, now: float, generation: int, peers: Mapping[str, Heartbeat], *, signalled: bool
     ) -> list[WorkerExit]:
         super().poll(now, generation, peers, signalled=signalled)
         self._relay.peers, self._signalled = peers, signalled
@@ -283,7 +283,7 @@ class CustomScript(Workload):
         if self._bar is not None:
             self._bar.keep()
         with contained("known programs"):
-            self._known.look(watch.workers, now, ended=len(watch.exits) > known)
+            self._known.poll(watch.workers, now, ended=len(watch.exits) > known)
         watch.budget_s = self._known.budget_s
         if watch.released and self._hook is not None:
             with contained("warm restart"):
@@ -308,10 +308,10 @@ class CustomScript(Workload):
             self.over()
         return watch.exits[known:]
 
-    def blink(self, now: float) -> None:
-        super().blink(now)
+    def reset_after_suspension(self, now: float) -> None:
+        super().reset_after_suspension(now)
         if self._watch is not None:
-            self._watch.blink(now)
+            self._watch.reset_after_suspension(now)
 
     def ask_to_save(self, now: float, *, pause: bool) -> None:
         del now
@@ -382,7 +382,7 @@ class CustomScript(Workload):
 
     def wind_up(self, code: int) -> None:
         super().wind_up(code)
-        training = self._watch.training if self._watch else Training()
+        training = self._watch.training if self._watch else TrainingStatus()
         # A later start that ends early may have lost steps, which the supervisor takes for a failure.
         early = training.total and not training.finished and (self._attempt, self._prepared) != (1, 1)
         doubtful = early or training.abandoned or self.outlook.unfinished

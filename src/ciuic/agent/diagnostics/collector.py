@@ -26,13 +26,13 @@ from ciuic.formats.protocol.evidence import (
     NodeEvidence,
     Thread,
     WorkerEvidence,
-    _reads_batch,
+    reads_batch,
     write_evidence,
 )
 from ciuic.messages import Message
 from ciuic.system import nfs
 from ciuic.system.masking import masker
-from ciuic.system.process_tree import _thread_state, descendants, read_table
+from ciuic.system.process_tree import descendants, read_table, thread_state
 
 _STACKS_S = 1.0
 _NATIVE_S = 3.0  # the worker is paused meanwhile
@@ -95,7 +95,7 @@ def collect(task: Task) -> tuple[NodeEvidence, str]:
         health = pool.submit(devices.ask, seconds=_left(deadline))
     loaders: list[WorkerEvidence] = []
     looks = [
-        pool.submit(_look, item, deep=task.deep, deadline=deadline, loaders=loaders) for item in task.workers
+        pool.submit(_poll, item, deep=task.deep, deadline=deadline, loaders=loaders) for item in task.workers
     ]
     found = [_result(look, item) for look, item in zip(looks, task.workers, strict=True)]
     pool.shutdown(wait=False)
@@ -118,7 +118,7 @@ def collect(task: Task) -> tuple[NodeEvidence, str]:
         batches={
             str(subject.rank): read_batch(subject.page, subject.rank)
             for subject, (item, _) in zip(task.workers, found, strict=True)
-            if _reads_batch(item)
+            if reads_batch(item)
         },
     )
     lines = {item.rank: item.lines for item in task.workers}
@@ -144,7 +144,7 @@ def _known(subject: Subject) -> WorkerEvidence:
         pid=subject.pid,
         phase=subject.phase,
         step=subject.step,
-        os_state=_thread_state(subject.pid),
+        os_state=thread_state(subject.pid),
         lines=tuple(line[:500] for line in subject.lines[-_INDEX_LINES:]),
     )
 
@@ -161,7 +161,7 @@ def _loaders_of(subject: Subject, deadline: float) -> Iterator[WorkerEvidence]:
                 yield replace(found, threads=found.threads[:1], problem="")
 
 
-def _look(
+def _poll(
     subject: Subject, *, deep: bool, deadline: float, loaders: list[WorkerEvidence] | None = None
 ) -> tuple[WorkerEvidence, str]:
     """One worker: what goes into the index, and its native stacks as text. It adds to `loaders`."""
@@ -172,7 +172,7 @@ def _look(
     page = Path(subject.page)
     nccl = deep and flight_recorder.ask_nccl(page, subject.rank)  # first, because its answer takes longest
     found = _with_stacks(found, subject, deadline)
-    if loaders is not None and _reads_batch(found):
+    if loaders is not None and reads_batch(found):
         loaders.extend(_loaders_of(subject, deadline))
     if not deep:
         return found, ""

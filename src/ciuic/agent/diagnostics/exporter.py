@@ -23,7 +23,7 @@ from ciuic.agent.workers.progress_records import pages_of
 from ciuic.formats.layout import RunDir
 from ciuic.messages import Message
 from ciuic.node.gpu_health import visible
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 _PERIOD_S = 1.0
 _SILENT_S = 10.0  # a call takes milliseconds; of a driver that is being reset, some seconds
@@ -101,11 +101,11 @@ class NodeCollector(Collector):
         yield from (step, tokens, marks)
 
 
-def _pages(run: RunDir, attempt: int, node: str) -> Iterable[tuple[int, WorkerPage]]:
+def _pages(run: RunDir, attempt: int, node: str) -> Iterable[tuple[int, ProgressRecord]]:
     """(local rank, page) of the workers that are there now. Each page is open until the next."""
     for local_rank, path in pages_of(run, attempt, node):
         try:
-            page = WorkerPage(path)
+            page = ProgressRecord(path)
         except (OSError, ValueError):  # going or coming
             continue
         yield local_rank, page

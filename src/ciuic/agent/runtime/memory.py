@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from ciuic.agent.containment import contained
 from ciuic.agent.heartbeat import Report, Reporter
-from ciuic.agent.snapshots.sizing import Source, _enforced_limits
+from ciuic.agent.snapshots.sizing import Source, enforced_limits
 from ciuic.config import RunConfig
 from ciuic.formats.protocol.memory import MEMORY, Forecast, MemoryReport
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.formats.snapshots.report import snapshot_report
 
 _SAMPLE_S, _MOST_SAMPLES = 0.9, 400
@@ -79,9 +79,9 @@ class MemoryTrend:
     def observe(self, report: Report, generation: int, now: float) -> None:
         if generation != self._generation:
             self._begin(generation)
-        training = report.training or Training()
+        training = report.training or TrainingStatus()
         step = max([0, training.step, *(item.step for item in report.workers)]) or training.counted
-        if not step or not (limit := min(_enforced_limits(), key=lambda item: item.left, default=None)):
+        if not step or not (limit := min(enforced_limits(), key=lambda item: item.left, default=None)):
             return
         snapshots = snapshot_report(self._heartbeat.beat)
         held = snapshots.held_bytes if snapshots else 0

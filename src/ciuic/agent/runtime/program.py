@@ -21,7 +21,7 @@ from ciuic.agent.termination import Termination
 from ciuic.agent.wakeup import Wake
 from ciuic.agent.workers.commands import CommandForwarder
 from ciuic.agent.workers.disk import DiskWatch
-from ciuic.agent.workers.fork_server import _SHUTDOWN
+from ciuic.agent.workers.fork_server import SHUTDOWN
 from ciuic.agent.workers.group import WorkerGroup, program_of
 from ciuic.agent.workers.job_processes import JobProcesses
 from ciuic.agent.workers.kept_files import KeptFiles
@@ -39,7 +39,7 @@ from ciuic.config import RunConfig
 from ciuic.config.executors import executor_of
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import Control, Go
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.peers import SAVE_DUE
 from ciuic.formats.protocol.speed import ENDED
 from ciuic.messages import Message
@@ -81,7 +81,7 @@ class ProgramRunner:
         self.group = WorkerGroup(
             node=me.node,
             program=program_of(config),
-            environment=services.environment | ({_SHUTDOWN: "1"} if self._shutdown.expected else {}),
+            environment=services.environment | ({SHUTDOWN: "1"} if self._shutdown.expected else {}),
             by_shutdown=self._shutdown.explains,
             clock=time.monotonic,
             tell=reporter.notify,
@@ -144,7 +144,7 @@ class ProgramRunner:
         """The time limit is near. A signal to one agent holds for all, because its node will not start again."""
         return self._signals.save or self._peer_signalled
 
-    def poll(self, now: float, generation: int, peers: Mapping[str, Beat]) -> None:
+    def poll(self, now: float, generation: int, peers: Mapping[str, Heartbeat]) -> None:
         """Read Slurm's signals, and the workers' output, progress and exits."""
         self.termination.poll(now, self._signals, peers)
         self.group.terminated = self._terminated

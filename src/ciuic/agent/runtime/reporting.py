@@ -20,7 +20,7 @@ from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.runaway_output import RUNAWAY_OUTPUT
 from ciuic.messages.compose import edited
 from ciuic.system.masking import masker
-from ciuic.system.nfs import _is_nfs4
+from ciuic.system.nfs import is_nfs4
 
 
 def _open_log(run: RunDir, path: Path, config: RunConfig, me: Identity) -> NodeLog:
@@ -54,7 +54,7 @@ class NodeReporter:
     @contained("the heartbeat's thread")
     def start(self) -> None:
         """On NFS 4, keep the heartbeat going while the loop is blocked."""
-        if _is_nfs4(str(self._run.path)):
+        if is_nfs4(str(self._run.path)):
             repeat = self.heartbeat._repeat_while_blocked  # noqa: SLF001
             threading.Thread(target=repeat, name="heartbeat", daemon=True).start()
 

@@ -61,8 +61,8 @@ class NodeServices:
 
     def advance(self, now: float) -> None:
         """Start the helpers that are due, and collect their results."""
-        self.preflight.look(now)
-        self._staging.look(now)
+        self.preflight.poll(now)
+        self._staging.poll(now)
 
     def publish(self, now: float) -> None:
         heartbeat = self._reporter.heartbeat

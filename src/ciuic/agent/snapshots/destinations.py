@@ -19,7 +19,7 @@ from ciuic.messages import Message
 from ciuic.system import files, nfs
 from ciuic_hook.shared.saves.access import access_of, make_folders, make_private, tighten
 from ciuic_hook.shared.saves.fallback import unrecorded
-from ciuic_hook.shared.saves.ledger import Entry, Kind, newest, of_kind, unfinished
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, newest, of_kind, unfinished
 from ciuic_hook.shared.saves.protection import Protection, stamps
 from ciuic_hook.shared.saves.records import PROTECTED, new_record
 from ciuic_hook.shared.saves.space import free_space
@@ -116,7 +116,7 @@ class ProgramCheckpoint(RunCheckpoint):
             shutil.rmtree(item.path, ignore_errors=True)
         return bool(own)
 
-    def _entries(self) -> list[Entry]:
+    def _entries(self) -> list[LedgerEntry]:
         """With the saves that a full run directory could not record."""
         known = Ledger(self._run).read()
         return sorted(
@@ -131,7 +131,7 @@ class ProgramCheckpoint(RunCheckpoint):
         """As its own protected copy: private, and removed once the program has saved again."""
         found, store = self.manifest, self._run.path / PROTECTED
         make_private(str(store))
-        name = Entry(Kind.SAVED, found.attempt, found.generation, found.facts["serial"]).name
+        name = LedgerEntry(Kind.SAVED, found.attempt, found.generation, found.facts["serial"]).name
         path = store / "kept" / found.facts["training"] / name / self._path.name
         place = {"path": str(path), "anchor": str(store), "inode": store.stat().st_ino}
         return ProgramCheckpoint(self._run, replace(found, facts={**found.facts, **place}))
@@ -194,7 +194,7 @@ class ProgramCheckpoint(RunCheckpoint):
             target = new_record(str(self._run.path), str(folder), facts["training"], record, prune=False)
             shutil.rmtree(target, ignore_errors=True)
             shutil.move(self.directory / RECORD, target)
-        save = Entry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)
+        save = LedgerEntry(Kind.SAVED, *at, folder=str(folder), step=found.step, reason=FLUSHED, **known)
         found_files = stamps(save.folder, [save.path])
         Ledger(self._run).add(replace(save, files=found_files, access=access_of(save.folder, found_files)))
 

@@ -20,7 +20,7 @@ from ciuic.system import nfs
 _FAN_OUT = 2  # nodes that fetch the same file from one node; the others get it from them
 
 
-class Restoring:
+class RestoreHandlers:
     """The handlers of `find` and `open`, and of what they ask of other servers."""
 
     def __init__(self, state: State, peers: Peers) -> None:

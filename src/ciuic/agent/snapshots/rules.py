@@ -43,7 +43,7 @@ def must_go(action: Action) -> bool:
     return isinstance(action, Leave) and action.code in {TERMINATED, ExitCode.REFUSED}
 
 
-def _ending_of(now: Situation, action: Action) -> Ending:
+def ending_of(now: Situation, action: Action) -> Ending:
     """The workers' exit codes do not tell that they have saved, so only a finished training needs no flush."""
     if now.terminated or (now.orders is not None and now.orders.phase is ControlPhase.LEAVE):
         return Ending.CANCELLED

@@ -19,7 +19,7 @@ from ciuic.agent.snapshots.flush import Flush
 from ciuic.agent.snapshots.peers import Peers
 from ciuic.agent.snapshots.plan import Plan, Settings
 from ciuic.agent.snapshots.replication import Replication
-from ciuic.agent.snapshots.restoring import Restoring
+from ciuic.agent.snapshots.restoring import RestoreHandlers
 from ciuic.agent.snapshots.serving import Reply, serve, spawn
 from ciuic.agent.snapshots.state import State
 from ciuic.agent.snapshots.writing import Writing
@@ -46,7 +46,7 @@ class Server:
         self._replication = Replication(state, peers)
         self._writing = Writing(state, self._replication)
         self._flush = Flush(state, peers)
-        self._restoring = restoring = Restoring(state, peers)
+        self._restoring = restoring = RestoreHandlers(state, peers)
         self._flushed: list[str] = []
         self._held = (0.0, 0)  # when it last held much memory, and how much
         self._new_plan = threading.Event()

@@ -15,13 +15,13 @@ from ciuic.agent.heartbeat import Reporter
 from ciuic.agent.identity import Identity
 from ciuic.agent.network import Link
 from ciuic.agent.snapshots.plan import Plan, Settings
-from ciuic.agent.snapshots.rules import _ending_of, plan_of
+from ciuic.agent.snapshots.rules import ending_of, plan_of
 from ciuic.agent.startup.common_network import towards
 from ciuic.config import RunConfig
 from ciuic.config.memory.request import bytes_per_node
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.control import OrderKind
-from ciuic.formats.snapshots.preservation import Ending, Fate, fate
+from ciuic.formats.snapshots.preservation import Ending, SnapshotDisposition, fate
 from ciuic.formats.snapshots.records import SOCKET_VARIABLE
 from ciuic.formats.snapshots.report import SNAPSHOTS, Mode, SnapshotReport
 from ciuic.formats.snapshots.wire import Fields
@@ -121,19 +121,19 @@ class SnapshotService:
         self._verified = 1  # the newest generation for which the server was told to verify
         self._waiting = _listen(self._address) if settings and settings.on_demand else None
 
-    def holds(self, situation: Situation, action: Action, link: Link, now: float) -> bool:
+    def delays_action(self, situation: Situation, action: Action, link: Link, now: float) -> bool:
         """Called every turn, before the action. True if that must wait for a flush."""
         with contained("snapshot server"):
             if self._waiting is None or self._is_wanted(situation):
-                self._look(now)
+                self._poll(now)
             self._inform(situation, link)
             for order in situation.orders.orders if situation.orders else ():
                 if order.kind == OrderKind.FLUSH:
                     self._ask(f"order {order.id}", order.id)
-            leaves, outcome = isinstance(action, Leave), fate(ending := _ending_of(situation, action))
-            if outcome is Fate.WRITE:  # after an early flush, the workers may have gone on
+            leaves, outcome = isinstance(action, Leave), fate(ending := ending_of(situation, action))
+            if outcome is SnapshotDisposition.WRITE:  # after an early flush, the workers may have gone on
                 self._ask(f"generation {situation.generation}{', leaving' * leaves}", "")
-            if leaves and outcome is Fate.KEEP:  # it is not yet known what a SIGTERM means
+            if leaves and outcome is SnapshotDisposition.KEEP:  # it is not yet known what a SIGTERM means
                 return self._holds_any
             ends = leaves or (isinstance(action, Wait) and action.done is not None)
             busy = bool(self._pending) or self._flushing
@@ -157,7 +157,7 @@ class SnapshotService:
         pending.register(self._waiting, select.POLLIN)
         return bool(pending.poll(0)) or any(SNAPSHOTS in beat.health for beat in situation.peers.values())
 
-    def _look(self, now: float) -> None:
+    def _poll(self, now: float) -> None:
         turn_s, self._turned_at = min(_MAX_TURN_S, now - self._turned_at), now
         if self._server is None:
             if self._settings is not None and now >= self._start_at:

@@ -129,12 +129,12 @@ def pressure(limits: Iterable[Limit], node: str, held: int) -> str:
     return ""
 
 
-def _is_critical(limits: Iterable[Limit], held: int) -> bool:
+def is_critical(limits: Iterable[Limit], held: int) -> bool:
     """Under pressure: whether there is no time left to write a snapshot."""
     return any(limit.left < max(_MIN_MARGIN // 2, limit.margin(held) // 4) for limit in limits)
 
 
-def _seconds_to_pressure(limits: Iterable[Limit], held: int) -> float:
+def seconds_to_pressure(limits: Iterable[Limit], held: int) -> float:
     """At the least, however fast the program allocates."""
     speed = _BYTES_PER_CORE_S * min(_ALLOCATING_CORES, len(os.sched_getaffinity(0)))
     return min(((limit.left - limit.margin(held) / 2) / speed for limit in limits), default=float("inf"))
@@ -150,7 +150,7 @@ def _advice(source: Source) -> str:
 
 def read_limits(settings: Settings, held: int, root: Path = Path("/")) -> list[Limit]:
     """The limits that apply now."""
-    limits, requested = _enforced_limits(root), settings.requested_bytes
+    limits, requested = enforced_limits(root), settings.requested_bytes
     totals = [limit.total for limit in limits if limit.source is Source.JOB]
     if requested and not any(total <= requested for total in totals):
         left = requested - held - _job_bytes()
@@ -162,7 +162,7 @@ def read_limits(settings: Settings, held: int, root: Path = Path("/")) -> list[L
     return limits
 
 
-def _enforced_limits(root: Path = Path("/")) -> list[Limit]:
+def enforced_limits(root: Path = Path("/")) -> list[Limit]:
     """Those at which the kernel kills: of the control groups, and of the machine."""
     limits = [Limit(source=Source.JOB, total=total, left=left) for total, left in memory_headroom(root)]
     machine = read_sizes(root / "proc/meminfo")

@@ -11,14 +11,14 @@ from ciuic.agent.snapshots.plan import Plan, Settings
 from ciuic.agent.snapshots.serving import Progress
 from ciuic.agent.snapshots.sizing import (
     Limit,
-    _enforced_limits,
-    _is_critical,
-    _seconds_to_pressure,
+    enforced_limits,
     expected_bytes,
     fetch_shortage,
     has_saved,
+    is_critical,
     pressure,
     read_limits,
+    seconds_to_pressure,
     shortage,
 )
 from ciuic.agent.snapshots.store import Copy, Store, check_files, position
@@ -175,12 +175,12 @@ class State:
 
     def _avert_oom(self) -> float:
         """The same for the kernel's limits alone, which are quick to read. Returns when to look again, in seconds."""
-        held, limits = self.store.held_bytes, _enforced_limits()
+        held, limits = self.store.held_bytes, enforced_limits()
         self.near_limit = any(limit.left < limit.total * _NEAR_SHARE for limit in limits)
         if held >= LARGE:
-            self._relieve(limits, held, urgent=_is_critical(limits, held))
+            self._relieve(limits, held, urgent=is_critical(limits, held))
         grows = not self.off and sum(self._own.values()) >= LARGE
-        return _seconds_to_pressure(limits, held) if held >= LARGE or grows else float("inf")
+        return seconds_to_pressure(limits, held) if held >= LARGE or grows else float("inf")
 
     def _relieve(self, limits: list[Limit], held: int, *, urgent: bool) -> None:
         if not (reason := pressure(limits, self.settings.node, held)):

@@ -92,7 +92,7 @@ class Comparison:
         self._looked_at = float("-inf")  # there is something to read
         self._write(self._place.comparison, asdict(mine))
 
-    def look(self, now: float, link: Link, heard: Collection[str]) -> None:
+    def poll(self, now: float, link: Link, heard: Collection[str]) -> None:
         """Take part in what was called, and take in what came of it. `heard`: nodes whose part runs or has run."""
         if self.over:
             return

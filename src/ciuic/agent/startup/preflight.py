@@ -44,7 +44,7 @@ class Preflight:
         facts = (str(attempt), me.node, str(gpus), allowed, *(["cuda"] if cuda else []))
         self._command = module_command("ciuic.agent.startup.preflight_child", *facts)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Start the checks, or see whether they are done."""
         if self.over:
             return

@@ -24,7 +24,7 @@ from ciuic.messages import Message
 from ciuic.node.gpu_health import visible
 from ciuic.node.logind import read_logind, shm_is_private
 from ciuic.node.memory_limit import memory_limit
-from ciuic.node.preflight import _SHM, Figures, Foreign, Shared, judge
+from ciuic.node.preflight import SHM, Figures, Foreign, Shared, judge
 from ciuic.states import ExitCode
 from ciuic.system.cuda_version import judge_cuda, measure_cuda
 from ciuic.system.process_tree import read_text
@@ -64,7 +64,7 @@ def probe_directory(directory: Path, node: str, clock: Callable[[], float] = tim
 
 def _space() -> dict[str, int]:
     found = {}
-    for place in dict.fromkeys((_SHM, tempfile.gettempdir())):
+    for place in dict.fromkeys((SHM, tempfile.gettempdir())):
         try:
             if (usage := shutil.disk_usage(place)).total:  # a tmpfs without a limit reports zeros
                 found[place] = usage.free
@@ -78,7 +78,7 @@ def _ours(gpus: Sequence[Mapping[str, Any]], allowed: str) -> list[Mapping[str, 
     return list(gpus) if allowed == "-" else visible(gpus, allowed)
 
 
-def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = False) -> Figures:
+def read_figures(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = False) -> Figures:
     """Everything that is judged."""
     found: list[Mapping[str, Any]] = []
     problem = ""
@@ -104,7 +104,7 @@ def look(directory: Path, node: str, gpus: int, allowed: str, *, cuda: bool = Fa
         memory_limit=memory_limit(),
         cuda=judge_cuda(measure_cuda()) if cuda else None,
         space=_space(),
-        shm_size=shutil.disk_usage(_SHM).total if os.access(_SHM, os.F_OK) else 0,
+        shm_size=shutil.disk_usage(SHM).total if os.access(SHM, os.F_OK) else 0,
         removes_ipc=logind is not None and logind.removes_ipc and not shm_is_private(),
         shared=probe_directory(directory, node),
     )
@@ -120,7 +120,7 @@ def capacities(seen: Figures) -> dict[str, int]:
 def main(arguments: Sequence[str]) -> int:
     """Print what speaks against this node."""
     directory, node, gpus, allowed, *options = arguments
-    seen = look(Path(directory), node, int(gpus), allowed, cuda="cuda" in options)
+    seen = read_figures(Path(directory), node, int(gpus), allowed, cuda="cuda" in options)
     facts = {"write_ms": round(seen.shared.write_s * 1e3, 1), "offset_s": seen.shared.offset_s}
     facts |= capacities(seen)
     report(**asdict(judge(seen)), facts=facts)

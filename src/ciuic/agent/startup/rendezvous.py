@@ -22,7 +22,7 @@ from ciuic.agent.startup.network_probe import probe
 from ciuic.agent.startup.node_comparison import Comparison
 from ciuic.config import RunConfig
 from ciuic.formats.layout import AttemptDir
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import Message
 from ciuic.node.machine import Network
 from ciuic.node.network.agree import Agreement
@@ -79,22 +79,22 @@ class Rendezvous:
         """This node's networks, for the heartbeat."""
         return facts(self.link, {} if self._sink is None else self._sink.ports)
 
-    def poll(self, now: float, peers: Mapping[str, Beat]) -> None:
+    def poll(self, now: float, peers: Mapping[str, Heartbeat]) -> None:
         """Advance the comparison of the nodes."""
         heard = {node for node, beat in peers.items() if beat.health.get("comparison", {}).get("began")}
-        self.comparison.look(now, self.link, heard)
+        self.comparison.poll(now, self.link, heard)
 
     @property
     def awaits_comparison(self) -> bool:
         """The go file can be seen before the outcome. A node that has failed must not stay as a spare."""
         return self.comparison.began and not self.comparison.called_here and not self.comparison.over
 
-    def compare(self, nodes: Sequence[str], peers: Mapping[str, Beat]) -> None:
+    def compare(self, nodes: Sequence[str], peers: Mapping[str, Heartbeat]) -> None:
         """Start comparing these nodes, once the network is known."""
         if not self.comparison.called and self.agree(nodes, peers):
             self.comparison.call(nodes, hold_port(self.link), self.link)
 
-    def agree(self, members: Sequence[str], peers: Mapping[str, Beat]) -> bool:
+    def agree(self, members: Sequence[str], peers: Mapping[str, Heartbeat]) -> bool:
         """Choose the network that the members share. False while a probe is running."""
         known = {node: beat.health.get("network", {}) for node, beat in peers.items()}
         published = {node: (known | {self._me.node: self.facts()}).get(node, {}) for node in members}

@@ -36,7 +36,7 @@ class Staging:
         facts = (str(os.getpid()), str(run.path), str(self.stage))
         self._command = module_command("ciuic.agent.startup.staging_child", *facts)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Take in what it says; start it when it is not there."""
         if self.stage is None:
             return

@@ -90,7 +90,7 @@ def together(parts: Sequence[Progress]) -> Progress:
     )
 
 
-class _Teller:
+class _ProgressPrinter:
     """A line at once for what is new in kind, now and then for what only grows."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ def main(arguments: Sequence[str]) -> int:
     die_with_parent(int(arguments[0]))
     run, stage = RunDir(path=Path(arguments[1])), Path(arguments[2])
     os.nice(10)
-    stagers, teller = stagers_of(read_resolved(run.config), run, stage), _Teller()
+    stagers, teller = stagers_of(read_resolved(run.config), run, stage), _ProgressPrinter()
     while True:
         progress = turn(stagers, teller.tell)
         teller.tell(progress, at_once=True)

@@ -10,7 +10,7 @@ _TELLING_S = 0.5  # a shorter time says nothing about CPU use: the kernel counts
 
 
 @dataclass(frozen=True, kw_only=True)
-class Doing:
+class Activity:
     """`os_state`: the kernel's letter. `busy`: cores in use since the counter moved; `quiet_s`: since bytes moved.
 
     `inactive_s`: since it or a descendant showed any sign of work. `stopped_s`: how long it has been stopped.
@@ -25,7 +25,7 @@ class Doing:
 
 
 @dataclass(kw_only=True)
-class Effort:
+class ActivityMeter:
     """One process, looked at with every beat."""
 
     _counter: int = -1
@@ -37,10 +37,10 @@ class Effort:
     _stopped: tuple[float, float] | None = None  # since when, and its CPU seconds then
     descendants: bool = True  # whether to measure `inactive_s`
 
-    def look(self, pid: int, counter: int, now: float) -> Doing:
+    def poll(self, pid: int, counter: int, now: float) -> Activity:
         """What it does now. `now`: the agent's monotonic clock."""
         if (process := read_process(pid)) is None:
-            return Doing()
+            return Activity()
         state, cpu_s = process.state, process.cpu_s
         moved = sum(io) if (io := io_of(pid)) else None
         if counter != self._counter:
@@ -50,7 +50,7 @@ class Effort:
             self._moved_at = now
         self._bytes = moved
         watched = now - self._since
-        return Doing(
+        return Activity(
             os_state=state,
             busy=round((cpu_s - self._cpu_s) / watched, 2) if watched >= _TELLING_S else None,
             quiet_s=None if moved is None else round(now - self._moved_at, 3),

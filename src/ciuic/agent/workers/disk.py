@@ -14,7 +14,7 @@ from ciuic.agent.heartbeat import Report
 from ciuic.config import RunConfig
 from ciuic.formats.checkpoints import manifest
 from ciuic.formats.layout import RunDir
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.formats.snapshots.records import FLUSHED
 from ciuic.states import Phase
 from ciuic.system import nfs
@@ -78,7 +78,10 @@ class DiskWatch:
     def measure(self) -> None:
         """Only between saves: from the step after one, when its rotation is over."""
         at, report = self.seen
-        training, live = report.training or Training(), [it for it in report.workers if it.exit_code is None]
+        training, live = (
+            report.training or TrainingStatus(),
+            [it for it in report.workers if it.exit_code is None],
+        )
         if not live or training.finished or any(item.phase is Phase.SAVE for item in live):
             return
         step = max(training.counted, *(item.step for item in live))

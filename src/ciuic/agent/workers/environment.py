@@ -146,9 +146,9 @@ def worker_environment(
         "CIUIC_SKIP_WINDOWS": json.dumps(windows),
         **({DISK_ONLY_VARIABLE: "1"} if control and control.disk_only else {}),
         **({MICRO_BATCH_VARIABLE: str(control.micro_batch)} if control and control.micro_batch else {}),
-        **_retry_variables(control),
+        **retry_variables(control),
     }
 
 
-def _retry_variables(control: Control | None) -> dict[str, str]:
+def retry_variables(control: Control | None) -> dict[str, str]:
     return Retry(*(getattr(control, name) for name in Retry._fields)).variables() if control else {}

@@ -13,7 +13,7 @@ from ciuic.agent.workers.fork_server import PACKET
 from ciuic.system.installation import module_command
 
 
-class WarmProcess:
+class ForkServerClient:
     """One such process. `worker` numbers are the caller's."""
 
     def __init__(self, environment: Mapping[str, str], module: str) -> None:

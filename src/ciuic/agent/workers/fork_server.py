@@ -26,14 +26,14 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from ciuic.node.affinity import VARIABLE, parsed
-from ciuic.system.process_tree import _kill_first_without_memory, kill_descendants
+from ciuic.system.process_tree import kill_descendants, kill_first_without_memory
 
 PACKET = 512 * 1024
 MASTER_FD = "CIUIC_MASTER_FD"
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_SET_PTRACER = 0x59616D61
-_SHUTDOWN = "CIUIC_SAVES_ON_SIGTERM"  # a shell dies of it at once, while its child saves
+SHUTDOWN = "CIUIC_SAVES_ON_SIGTERM"  # a shell dies of it at once, while its child saves
 _KILL_EVERY_S = 0.05
 
 
@@ -68,7 +68,7 @@ def preload(module: str) -> str:
     return ""
 
 
-class Spawner:
+class ForkServer:
     """The loop: orders in, exits out."""
 
     def __init__(self, agent: socket.socket) -> None:
@@ -161,7 +161,7 @@ class Spawner:
         try:
             while (seen := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
                 saves = (seen.si_code, seen.si_status) == (os.CLD_KILLED, signal.SIGTERM)
-                saves &= _SHUTDOWN in os.environ
+                saves &= SHUTDOWN in os.environ
                 self._reap_one(seen.si_pid, spare_group=saves or not seen.si_status)  # the run may complete
         except ChildProcessError:  # a subreaper without children has no descendants
             killable = False
@@ -187,7 +187,7 @@ def become_worker(order: Mapping[str, Any], descriptors: Sequence[int], parent: 
         os.setpgid(0, 0)
         die_with_parent(parent)
         _reset_signals()
-        _kill_first_without_memory(os.getpid())
+        kill_first_without_memory(os.getpid())
         _stay_beside_the_gpu(order["environment"])
         descriptors = list(descriptors)
         stdin = descriptors.pop() if order.get("stdin") else os.open(os.devnull, os.O_RDONLY)
@@ -288,7 +288,7 @@ def main(arguments: Sequence[str]) -> int:
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    spawner = Spawner(socket.socket(fileno=int(descriptor)))
+    spawner = ForkServer(socket.socket(fileno=int(descriptor)))
     why_not = preload(modules[0] if modules else "")
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

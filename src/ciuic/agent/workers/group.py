@@ -6,12 +6,12 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ciuic.agent.workers.fork_client import WarmProcess
+from ciuic.agent.workers.fork_client import ForkServerClient
 from ciuic.agent.workers.oom import MemoryWatch
 from ciuic.agent.workers.worker import Worker
 from ciuic.config import RunConfig
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.messages import Message
 from ciuic.system.installation import module_command
 
@@ -58,11 +58,11 @@ class WorkerGroup:
     by_shutdown: Callable[[int], bool] = lambda _: False  # whether that has caused an exit with this code
     memory: MemoryWatch = field(default_factory=MemoryWatch)
     workers: dict[int, Worker] = field(default_factory=dict)
-    _warm: WarmProcess | None = None
+    _warm: ForkServerClient | None = None
     _cold: str = ""
     _failed_starts: int = 0
     _ending_since: float | None = None
-    _parent: WarmProcess | None = None  # of the current workers; None once it is lost or killed
+    _parent: ForkServerClient | None = None  # of the current workers; None once it is lost or killed
     _pinged_at: float = 0.0
     _answered: bool = False
     _told_slow: bool = False
@@ -86,7 +86,7 @@ class WorkerGroup:
     def exits(self) -> tuple[WorkerExit, ...]:
         return tuple(worker.exit for worker in self.workers.values() if worker.exit)
 
-    def beats(self, now: float) -> tuple[WorkerBeat, ...]:
+    def beats(self, now: float) -> tuple[WorkerHeartbeat, ...]:
         """Every worker's entry in the heartbeat."""
         self.memory.mark(now)
         return tuple(worker.beat(now) for worker in self.workers.values())
@@ -113,7 +113,7 @@ class WorkerGroup:
         """Start the fork server unless it runs. After one has died during its imports, the next skips them."""
         if self._warm is None:
             module = "" if self._failed_starts else self.program.preload
-            self._warm = WarmProcess(self.environment, module)
+            self._warm = ForkServerClient(self.environment, module)
 
     def start(
         self,
@@ -185,7 +185,7 @@ class WorkerGroup:
             self._ping(self._parent)
         return False
 
-    def _ping(self, parent: WarmProcess) -> None:
+    def _ping(self, parent: ForkServerClient) -> None:
         self._pinged_at, self._answered = self.clock(), False
         parent.ping()
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from ciuic.agent.workers.progress_records import _make_user_directory, _run_directory, hook_directory
+from ciuic.agent.workers.progress_records import hook_directory, make_user_directory, run_directory
 from ciuic.formats.layout import RunDir
 
 _REMOVAL_S = 2.0  # one removal, name by name, takes less than this
@@ -28,7 +28,7 @@ class KeptFiles:
 
     def __init__(self, run: RunDir, attempt: int, node: str) -> None:
         self._directory, self._hook, self._prefix = (
-            _run_directory(run),
+            run_directory(run),
             hook_directory(run, attempt),
             f"{node}-",
         )
@@ -40,7 +40,7 @@ class KeptFiles:
         """Call it each turn. True when a removal is noticed. `reinstall` writes the agent's own files again."""
         removed = self._sentinel is not None and not os.fstat(self._sentinel).st_nlink
         if self._sentinel is None or removed:
-            previous, path = self._sentinel, _make_user_directory() / ".present"
+            previous, path = self._sentinel, make_user_directory() / ".present"
             self._sentinel = os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
             if previous is not None:
                 os.close(previous)

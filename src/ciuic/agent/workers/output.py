@@ -13,7 +13,7 @@ from pathlib import Path
 from ciuic.agent.containment import contained
 from ciuic.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, abridged
 from ciuic.agent.workers.spool import Spool
-from ciuic.formats.layout import _UNFINISHED
+from ciuic.formats.layout import UNFINISHED
 from ciuic.formats.spool import LATE_ERRORS
 from ciuic.messages import Message
 from ciuic.system.masking import mask_lines
@@ -126,7 +126,7 @@ class NodeLog:
         self._unwritten = b""
         self._lost = 0
         self._generation = 0
-        self._bar = _UnfinishedLine(path.with_suffix(_UNFINISHED))
+        self._bar = _UnfinishedLine(path.with_suffix(UNFINISHED))
         self.unfinished = self._bar.by_rank
         self.limit = OutputLimit(mb_per_hour, self._looked_at, _free_bytes(self._descriptor))
         self.own_files: tuple[str, ...] = ()  # the user's, of which this log is a copy
@@ -391,7 +391,7 @@ class WorkerOutput:
             self._last.append(line[:2000])
 
 
-def _continue_output(output: WorkerOutput, generation: int) -> None:
+def continue_output(output: WorkerOutput, generation: int) -> None:
     """The same pipe serves another generation, to which the dead ranks' last lines do not belong."""
     output.drain()
     for pipe in output.pipes:

@@ -19,13 +19,13 @@ _name_of = functools.cache(unique_name)  # an agent may outlive its run director
 
 
 def page_directory(run: RunDir, attempt: int, generation: int) -> Path:
-    return _run_directory(run) / tag(attempt, generation)
+    return run_directory(run) / tag(attempt, generation)
 
 
 def pages_of(run: RunDir, attempt: int, node: str) -> list[tuple[int, Path]]:
     """(local rank, page) of this node's workers in this attempt, of the newest generation that has any."""
     found: dict[int, Path] = {}
-    for directory in sorted(_run_directory(run).glob(f"{tag(attempt, 0)[:-4]}*")):
+    for directory in sorted(run_directory(run).glob(f"{tag(attempt, 0)[:-4]}*")):
         for path in directory.glob(f"{node}-*"):
             local_rank = path.name.removeprefix(f"{node}-")
             if local_rank.isdecimal():
@@ -41,7 +41,7 @@ def make_page_directory(run: RunDir, attempt: int, generation: int) -> Path:
     Raises:
         PermissionError: somebody else has put a directory of that name there.
     """
-    _make_user_directory()
+    make_user_directory()
     directory = page_directory(run, attempt, generation)
     directory.mkdir(parents=True, exist_ok=True)
     return directory
@@ -57,12 +57,12 @@ def keep_page_directory(run: RunDir, attempt: int, generation: int, node: str) -
 
 def hook_directory(run: RunDir, attempt: int) -> Path:
     """Where the start-up hook is installed: the same path on every node."""
-    return _run_directory(run) / f"hook-{attempt}"
+    return run_directory(run) / f"hook-{attempt}"
 
 
 def remove_hook(run: RunDir, attempt: int) -> None:
     """Remove the hook of this attempt and of earlier ones, unless another agent on this machine still uses it."""
-    for folder in _run_directory(run).glob("hook-*"):
+    for folder in run_directory(run).glob("hook-*"):
         if int(folder.name.removeprefix("hook-")) <= attempt:
             (folder / f"{AGENT_PREFIX}{os.getpid()}").unlink(missing_ok=True)
             pids = [path.name.removeprefix(AGENT_PREFIX) for path in folder.glob(f"{AGENT_PREFIX}*")]
@@ -72,7 +72,7 @@ def remove_hook(run: RunDir, attempt: int) -> None:
 
 def remove_pages(run: RunDir, node: str, *, but: Path | None = None) -> None:
     """Remove this node's pages of all generations (other agents of a local run have theirs beside them)."""
-    for directory in _run_directory(run).glob("a*-g*"):
+    for directory in run_directory(run).glob("a*-g*"):
         if directory == but:
             continue
         for page in directory.glob(f"{node}-*"):
@@ -80,14 +80,14 @@ def remove_pages(run: RunDir, node: str, *, but: Path | None = None) -> None:
         with contextlib.suppress(OSError):
             directory.rmdir()
     with contextlib.suppress(OSError):
-        _run_directory(run).rmdir()
+        run_directory(run).rmdir()
 
 
 def _user_directory() -> Path:
     return _SHARED_MEMORY / f"ciuic-{os.getuid()}"
 
 
-def _make_user_directory() -> Path:
+def make_user_directory() -> Path:
     user = _user_directory()
     user.mkdir(mode=0o700, exist_ok=True)
     if user.stat().st_uid != os.getuid():
@@ -96,5 +96,5 @@ def _make_user_directory() -> Path:
     return user
 
 
-def _run_directory(run: RunDir) -> Path:
+def run_directory(run: RunDir) -> Path:
     return _user_directory() / _name_of(run.path)

@@ -13,18 +13,18 @@ import time
 from pathlib import Path
 
 from ciuic.agent.containment import contained
-from ciuic.agent.workers.progress_records import _make_user_directory
+from ciuic.agent.workers.progress_records import make_user_directory
 from ciuic.formats import privacy
 from ciuic.formats.layout import RunDir
 from ciuic.system import nfs
-from ciuic_hook.shared.saves.ledger import Entry, EntryReader, Kind, described_program, newest, of_kind
+from ciuic_hook.shared.saves.ledger import EntryReader, Kind, LedgerEntry, described_program, newest, of_kind
 
 MARKERS = ".folders"
 _GONE_S = 60.0  # outlasts most restarts of the other run
 _TOKEN = 8  # random bytes in a marker, before the run's path
 
 
-def folder_of(entries: list[Entry]) -> str:
+def folder_of(entries: list[LedgerEntry]) -> str:
     """Where the newest training saves; "" while that is unknown."""
     start, program = newest(entries, Kind.STARTED), described_program(entries)
     if start and start.folder and start.framework != "lightning":  # whose folder may be only a parent
@@ -88,7 +88,7 @@ class FolderWatch:
     def _markers(self, folder: Path) -> list[Path]:
         """Device numbers differ between hosts. The inode tells apart equal paths on their local disks."""
         stat = folder.stat()
-        places = ((self._run.parent, folder), (_make_user_directory(), stat.st_dev))
+        places = ((self._run.parent, folder), (make_user_directory(), stat.st_dev))
         return [
             place / MARKERS / f"{_digest(key)}-{stat.st_ino}.{_digest(self._run)}" for place, key in places
         ]

@@ -8,7 +8,7 @@ import os
 import re
 from dataclasses import dataclass, replace
 
-from ciuic.system.process_tree import _thread_state, io_of, read_process, read_text
+from ciuic.system.process_tree import io_of, read_process, read_text, thread_state
 
 _FIRST_S = 2.0  # reading every thread's state is too dear for the gaps of normal training
 _LEAST_S, _MOST_S = 1.0, 5.0  # between two samples; it grows with the standstill
@@ -81,6 +81,6 @@ def _sample(pid: int, now: float) -> _Sample:
 
 
 def _waits_for_storage(pid: int, thread: int) -> bool:
-    return _thread_state(thread) in {"D", "I"} or bool(
+    return thread_state(thread) in {"D", "I"} or bool(
         _STORAGE_WAIT.match(read_text(pid, f"task/{thread}/wchan"))
     )

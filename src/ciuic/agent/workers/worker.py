@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Protocol
 
 from ciuic.agent.containment import contained
-from ciuic.agent.workers.activity import Doing, Effort
+from ciuic.agent.workers.activity import Activity, ActivityMeter
 from ciuic.agent.workers.output import WorkerOutput
 from ciuic.agent.workers.rank_times import RankTimes, Totals, read_totals
 from ciuic.formats.protocol.batch import read_batch
 from ciuic.formats.protocol.capabilities import words_of
 from ciuic.formats.protocol.exits import KERNEL_OOM, WorkerExit
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import Phase, Source
 from ciuic.system.process_tree import catches, read_process
-from ciuic_progress import PageReading, WorkerPage
+from ciuic_progress import PageReading, ProgressRecord
 
 _PATIENCE_S = 30.0  # for a program that is starting and will catch SIGUSR1 soon
 _TRACED_S = 10.0  # longer than a stack dump pauses a process
@@ -68,7 +68,7 @@ class Watched:
 
     rank: int
     local_rank: int
-    page: WorkerPage
+    page: ProgressRecord
     page_path: Path
     output: Output
     reading: PageReading
@@ -76,7 +76,7 @@ class Watched:
     stepped: bool = False  # the first step of the generation is done: from here on waits are the usual ones
     usual: dict[str, float] = field(default_factory=dict)  # phase → longest wait in it that ended well
     was_stopped: bool = False  # for more than a moment during the current wait, which is then not learned
-    effort: Effort = field(default_factory=Effort)
+    effort: ActivityMeter = field(default_factory=ActivityMeter)
     times: RankTimes = field(default_factory=RankTimes)
     reported: Totals = field(default_factory=dict)  # from its own reports, for lack of a stopwatch
     first_reported: Totals = field(default_factory=dict)
@@ -110,15 +110,15 @@ class Watched:
         source = self.source if logged.finished else Source.LOG
         return Position(source, logged.step, logged.loss, logged.non_finite, logged.loss_step)
 
-    def blink(self, now: float) -> None:
+    def reset_after_suspension(self, now: float) -> None:
         """We have not looked for a while: what stood still in that time may have moved just as well."""
-        self.effort = Effort()
+        self.effort = ActivityMeter()
         self.moved_at = now
         if self.alive and self.pid and not ((found := read_process(self.process)) and found.alive):
             self.unnoticed_s += max(0.0, now - max(self.read_at, self.page.read().marked_at))
             self.read_at = now
 
-    def look(self, now: float) -> bool:
+    def poll(self, now: float) -> bool:
         """Read the page; True if it is news: the first step, a save's end, or another kind of phase."""
         before, self.reading = self.reading, self.page.read()
         if self.reading.marked_at > self.read_at:  # a wrapper may have gone on to its next program
@@ -150,7 +150,7 @@ class Watched:
     def ended(self, *, code: int, ordered: bool, node: str, now: float, oom: int = 0) -> WorkerExit:
         """Note the end, with everything that the worker left to say. `oom`: the kernel's kills of a moment ago."""
         self.output.drain()
-        self.look(now)
+        self.poll(now)
         found = self.reading.exception or {}
         if code == -signal.SIGKILL and oom > 0 and not ordered:
             text = f"the kernel was out of memory and killed {oom} process{'es' if oom > 1 else ''} of {node}"
@@ -175,18 +175,18 @@ class Watched:
         )
         return self.exit
 
-    def beat(self, now: float) -> WorkerBeat:
+    def beat(self, now: float) -> WorkerHeartbeat:
         runs = self.exit is None and self.pid
         position = self.position
         moved_at = self.moved_at if self.logged is None else max(self.moved_at, self.logged.at)
         counter = self.reading.counter + (self.logged.step if self.logged else 0)
-        doing, spent, details = Doing(), dict[str, float](), ""
+        doing, spent, details = Activity(), dict[str, float](), ""
         with contained("activity"):
-            doing = self.effort.look(self.process, counter, now) if runs else doing
+            doing = self.effort.poll(self.process, counter, now) if runs else doing
         with contained("phase times"):
             spent, details = self.spent(whole=not runs)
         self.was_stopped |= doing.os_state == "T" or (doing.stopped_s or 0.0) > _TRACED_S
-        return WorkerBeat(
+        return WorkerHeartbeat(
             rank=self.rank,
             local_rank=self.local_rank,
             pid=self.process,
@@ -231,7 +231,7 @@ class Worker(Watched):
 
 def new_worker(path: Path, output: WorkerOutput, *, rank: int, local_rank: int, now: float) -> Worker:
     """A worker that is about to start, with a fresh page."""
-    page = WorkerPage.create(path, rank=rank)
+    page = ProgressRecord.create(path, rank=rank)
     return Worker(
         rank=rank,
         local_rank=local_rank,

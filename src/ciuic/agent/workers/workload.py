@@ -11,11 +11,11 @@ from ciuic.agent.workers.job_processes import JobProcesses
 from ciuic.agent.workers.launch import Launch, start_workers
 from ciuic.agent.workers.worker import Watched, _capabilities
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outlook:
+class ProgramStatus:
     """What the program's state means for the agent's next action; see `Situation`."""
 
     alive: int = 0
@@ -49,8 +49,8 @@ class Workload:
         return self._group.alive
 
     @property
-    def outlook(self) -> Outlook:
-        return Outlook(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
+    def outlook(self) -> ProgramStatus:
+        return ProgramStatus(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
 
     @property
     def hurried(self) -> bool:
@@ -67,23 +67,23 @@ class Workload:
         self.code.start(None, leads=launch.go.members[0] == launch.node)
 
     def poll(
-        self, now: float, generation: int, peers: Mapping[str, Beat], *, signalled: bool
+        self, now: float, generation: int, peers: Mapping[str, Heartbeat], *, signalled: bool
     ) -> list[WorkerExit]:
         """Take in what has happened, and return the new exits. `signalled`: the time limit is near."""
         del generation, peers, signalled
         self.code.poll()
         for worker in self._group.workers.values():
             worker.output.drain()
-            self.changed |= worker.alive and worker.look(now)
+            self.changed |= worker.alive and worker.poll(now)
         return self._group.poll()
 
     def _reinstall(self) -> None:
         """What the agent had put into shared memory for the program has been removed."""
 
-    def blink(self, now: float) -> None:
+    def reset_after_suspension(self, now: float) -> None:
         """The agent has not run for a while."""
         for worker in self.watched:
-            worker.blink(now)
+            worker.reset_after_suspension(now)
 
     def ask_to_save(self, now: float, *, pause: bool) -> None:
         """Called every turn while the request stands."""

@@ -91,7 +91,7 @@ def _resume_warnings(config: RunConfig, words: Sequence[str]) -> Iterator[str]:
         yield warning(located("checkpoint", Message("launchers.no_resume_restart", condition=who)))
 
 
-def _restart_warnings(config: RunConfig) -> Iterator[str]:
+def restart_warnings(config: RunConfig) -> Iterator[str]:
     """For a submission: that a failure would stop the run, unless its scripts show a way to resume."""
     job = config.job
     lines = (line for _, line in command_lines(_shell_script(job)))
@@ -116,7 +116,7 @@ def _text_of(job: Job, name: str) -> str:
     return ""
 
 
-def _require_script(job: Job, source: str) -> None:
+def require_script(job: Job, source: str) -> None:
     """Raise ConfigError for a local job whose script certainly does not exist."""
     if (
         executor_of(job).scheduler

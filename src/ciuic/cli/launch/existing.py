@@ -22,7 +22,7 @@ from ciuic.messages import Message
 from ciuic.slurm.location import Kind, locate, run_arguments
 from ciuic.slurm.scheduler.live_jobs import jobs_named
 from ciuic.slurm.scheduler.queue import Job, LocalQueue, read_beats
-from ciuic.slurm.submission.create import _fetch_model
+from ciuic.slurm.submission.create import fetch_model
 from ciuic.slurm.submission.identity import differences, settings_of
 from ciuic.slurm.submission.platforms import Position
 from ciuic.slurm.submission.storage import storage_problems
@@ -63,7 +63,7 @@ def run_with_id(
         raise typer.Exit(ExitCode.CONFIG)
     if node and (location := locate(run)).kind is not Kind.ORIGINAL:
         _refuse(Message("platform.other_path", path=run.path, origin=location.origin.path))
-    if node and (problems := storage_problems(root) or _fetch_model(config)):  # each node has its own mounts
+    if node and (problems := storage_problems(root) or fetch_model(config)):  # each node has its own mounts
         raise ConfigError("ciuic", problems)
     return run
 
@@ -118,7 +118,7 @@ def _pause_if_abandoned(run: RunDir, history: History) -> bool:
             local
             and not attended
             and owner_of(run.path) == os.getuid()
-            and LocalQueue().look([job])[job.key].state.ended
+            and LocalQueue().poll([job])[job.key].state.ended
         ):
             write_request(run, Request(id=new_id(time.time()), kind=RequestKind.PAUSE, by="ciuic"))
             return True

@@ -15,7 +15,7 @@ from ciuic.slurm.limits.demand import demand_of
 from ciuic.slurm.limits.review import longest_minutes
 from ciuic.slurm.limits.site import SLURM_S, installed_gpus, read_site
 from ciuic.slurm.scheduler.squeue import Ask
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 
 _CPUS_PER_GPU = 8  # a rank and its data loader workers
 _CPU_OPTIONS = frozenset({"cpus-per-task", "cpus-per-gpu", "mincpus"})
@@ -24,7 +24,7 @@ _CPU_OPTIONS = frozenset({"cpus-per-task", "cpus-per-gpu", "mincpus"})
 def with_defaults(settings: Mapping[str, Any], ask: Ask | None = None) -> dict[str, Any]:
     """The [job] table with what is missing. Invalid values are left for validation to report."""
     job: dict[str, Any] = coerce(settings, Job, "job")
-    ask = ask or Patience(SLURM_S)
+    ask = ask or QueryDeadline(SLURM_S)
     if not executor_named(job.get("executor")).scheduler:
         job.setdefault("time_limit_min", _minutes("unlimited"))
     elif "cpus_per_node" not in job and not job.get("script"):

@@ -102,7 +102,7 @@ class MemoryReport:
             )
 
 
-def _v4_problem(config: RunConfig) -> Problem | None:
+def v4_problem(config: RunConfig) -> Problem | None:
     """DeepSeek-V4 has no estimate. Refuse it if the routed experts alone exceed the memory of a GPU, or of a node at the start."""
     model, job = config.model, config.job
     sharded = config.deepspeed.zero_stage == 3 and not model.init_from

@@ -74,7 +74,7 @@ def run(  # noqa: PLR0913 - each is an option of the command
 
     It starts in this directory and environment. The last line of the output is the run id.
     """
-    from ciuic.cli.launch.command_warnings import _require_script
+    from ciuic.cli.launch.command_warnings import require_script
     from ciuic.cli.launch.job_defaults import launcher_in
     from ciuic.cli.launch.nodes import joining, refuse_missing_nodes, settings_for, started_by_platform
     from ciuic.cli.launch.settings import refusing
@@ -122,7 +122,7 @@ def run(  # noqa: PLR0913 - each is an option of the command
             config.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
         )
         if not dry_run:
-            _require_script(config.job, _SOURCE)
+            require_script(config.job, _SOURCE)
     return submit_run(
         config,
         source=_SOURCE,

@@ -10,11 +10,11 @@ import typer
 from pydantic import ValidationError
 
 from ciuic.cli.launch.job_defaults import with_defaults, with_time_limit
-from ciuic.cli.launch.memory import MemoryReport, _v4_problem
+from ciuic.cli.launch.memory import MemoryReport, v4_problem
 from ciuic.cli.launch.recipe_warnings import doubts
 from ciuic.cli.launch.sbatch_variables import apply_variables
 from ciuic.cli.launch.script_arguments import is_script
-from ciuic.cli.launch.site_check import _check_spares
+from ciuic.cli.launch.site_check import check_spares
 from ciuic.cli.options import echo
 from ciuic.config import ConfigError, Problem, RunConfig, load, parse
 from ciuic.config.executors import executor_of
@@ -26,7 +26,7 @@ from ciuic.messages import Message, localize
 from ciuic.slurm.limits.demand import demand_of
 from ciuic.slurm.limits.site import SLURM_S
 from ciuic.slurm.sbatch.recipe import from_script
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.slurm.submission.platforms import label_overrides
 from ciuic.states import ExitCode
 from ciuic.system.errors import warning, within
@@ -101,7 +101,7 @@ def load_recipe(
     else:
         table.setdefault("time_limit_min", "unlimited")
     if "time_limit_min" not in config.job.model_fields_set:
-        table = with_time_limit(coerce({"job": table}, RunConfig)["job"], Patience(SLURM_S))
+        table = with_time_limit(coerce({"job": table}, RunConfig)["job"], QueryDeadline(SLURM_S))
     try:
         job = RunConfig.model_validate({"job": table}).job
     except ValidationError as error:
@@ -127,7 +127,7 @@ def load_script(
         "job": {"executor": "slurm", "launch": "once", **recipe.settings.get("job", {})},
     }
     config = load_settings(settings, overrides, source=str(path))
-    _check_spares(config.job, demand_of(config.job, recipe.submission), recipe.text, str(path))
+    check_spares(config.job, demand_of(config.job, recipe.submission), recipe.text, str(path))
     for text in recipe.warnings:
         echo(text, err=True)
     return config, recipe.store
@@ -142,7 +142,7 @@ def load_file(
         if is_script(path):
             return load_script(path, options or (), arguments or (), overrides)
         loaded = load_recipe(path, overrides, warn_of_setting)
-        if problem := _v4_problem(loaded):
+        if problem := v4_problem(loaded):
             raise ConfigError(str(path), [problem])
     if options or arguments:
         raise typer.BadParameter(localize(Message("run_command.recipe_takes_no_arguments", recipe=path)))

@@ -17,11 +17,11 @@ from ciuic.slurm.limits.defaults import too_few_cpus, too_little_memory
 from ciuic.slurm.limits.demand import Demand, demand_of
 from ciuic.slurm.limits.review import objections, possible_spares
 from ciuic.slurm.limits.rules import Objection
-from ciuic.slurm.limits.site import _PARTITIONS, SLURM_S, Site, read_site
+from ciuic.slurm.limits.site import PARTITIONS, SLURM_S, Site, read_site
 from ciuic.slurm.sbatch.spares import obstacle
 from ciuic.slurm.sbatch.stored import read_submission
-from ciuic.slurm.scheduler.timeouts import Patience
-from ciuic.slurm.submission.submit import _unconfigured
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
+from ciuic.slurm.submission.submit import unconfigured
 from ciuic.system.errors import located, warning
 
 
@@ -33,14 +33,14 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
     """
     if not executor_of(config.job).scheduler or config.job.allocation:
         return
-    ask = Patience(SLURM_S)
+    ask = QueryDeadline(SLURM_S)
     if no_cluster := _no_cluster(ask):
         if refuse:
             raise ConfigError(source, [Problem(where="job.executor", what=no_cluster)])
         echo(warning(no_cluster), err=True)
     site, demand = Site() if no_cluster else read_site(ask), _demand(config, store)
     if not config.job.script:
-        _check_spares(config.job, demand, " ".join(config.job.command), source)
+        check_spares(config.job, demand, " ".join(config.job.command), source)
     found = objections(site, demand)
     problems = [_problem(item) for item in found]
     if refuse and any(item.certain for item in found):
@@ -52,18 +52,18 @@ def check_site(config: RunConfig, store: Callable[[RunDir], None], *, source: st
         echo(warning(Message("limits.unchecked", why=ask.silent)), err=True)
 
 
-def _no_cluster(ask: Patience) -> str:
+def _no_cluster(ask: QueryDeadline) -> str:
     conf = os.environ.get("SLURM_CONF")
     if conf is not None and not os.path.lexists(conf):  # each of Slurm's clients would wait a minute for it
         why = Message("submit.conf_missing", path=conf) if conf else Message("submit.conf_empty")
         return Message("submit.unconfigured", why=why)
     if len({Path(shutil.which(name) or "").parent for name in ("sbatch", "scontrol")}) > 1:
         return ""  # sbatch may be a wrapper that submits elsewhere
-    answer = ask(_PARTITIONS)  # `read_site` gets the same answer without asking again
-    return _unconfigured(answer.err) if answer and answer.code else ""
+    answer = ask(PARTITIONS)  # `read_site` gets the same answer without asking again
+    return unconfigured(answer.err) if answer and answer.code else ""
 
 
-def _check_spares(job: Job, demand: Demand, text: str, source: str) -> None:
+def check_spares(job: Job, demand: Demand, text: str, source: str) -> None:
     if job.spare_nodes and job.launch_mode == "once" and (why := obstacle(demand.options, text)):
         raise ConfigError(source, [Problem(where="job.spare_nodes", what=why)])
 

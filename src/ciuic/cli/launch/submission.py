@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import typer
 
-from ciuic.cli.launch.command_warnings import _restart_warnings
+from ciuic.cli.launch.command_warnings import restart_warnings
 from ciuic.cli.launch.existing import run_with_id, warn_of_same_command
 from ciuic.cli.launch.follow import Followed, Interrupts
 from ciuic.cli.launch.recipe_warnings import missing_in_job
@@ -191,7 +191,7 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
     starts_one = follow or has_own_supervisor(run)
     if supervised or not starts_one:
         _name_secrets(config)
-    for doubt in () if outcome.problem or not config.metadata.watched else _restart_warnings(config):
+    for doubt in () if outcome.problem or not config.metadata.watched else restart_warnings(config):
         echo(doubt, err=True)
     program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
     if not (supervised or starts_one):

@@ -13,7 +13,7 @@ import typer
 from ciuic.cli.options import echo
 from ciuic.formats.run_id import has_id, has_own_supervisor, supervisor_root
 from ciuic.messages import code_of, text
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.system.errors import plainly
 
 if TYPE_CHECKING:
@@ -40,10 +40,10 @@ def root_option(root: Path | None) -> str:
 
 def patience() -> Any:
     """For all questions of this command to Slurm, whatever the number of runs."""
-    from ciuic.slurm.scheduler.timeouts import Patience
+    from ciuic.slurm.scheduler.timeouts import QueryDeadline
     from ciuic.supervisor.view.load import LOOK_S
 
-    return Patience(LOOK_S)
+    return QueryDeadline(LOOK_S)
 
 
 def tell_silence(slurm: Any, lang: str) -> None:
@@ -137,7 +137,7 @@ def wait(seconds: float) -> bool:
 
 
 def fail(what: str, error: Exception) -> NoReturn:
-    typer.echo(f"{what}: {plainly(error, spoken())}", err=True)
+    typer.echo(f"{what}: {plainly(error, current_language())}", err=True)
     raise typer.Exit(1) from None
 
 

@@ -219,7 +219,7 @@ class Continuation:
         """Not while a job runs here: a second terminal only follows it."""
         if self._renews:
             job = Job(run=self._run, attempt=self.history.at[0])
-            if self._pauses or not LocalQueue().look([job])[job.key].state.alive:
+            if self._pauses or not LocalQueue().poll([job])[job.key].state.alive:
                 renew_environment(self._run)
             self._renews = False
 

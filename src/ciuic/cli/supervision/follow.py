@@ -17,7 +17,7 @@ from ciuic.cli.supervision.common import root_option
 from ciuic.cli.supervision.condition_lines import ConditionLines
 from ciuic.cli.supervision.continuation import Continuation
 from ciuic.cli.supervision.delivery import Delivery
-from ciuic.cli.supervision.log_merge import _ProgramOutput
+from ciuic.cli.supervision.log_merge import ProgramOutput
 from ciuic.cli.supervision.node_continuation import NodeContinuation
 from ciuic.cli.supervision.sparkline import read_trend
 from ciuic.cli.supervision.tables import progress_line
@@ -37,10 +37,10 @@ from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.protocol.requests import RequestKind
 from ciuic.formats.run_id import has_id, has_own_supervisor, supervisor_root
 from ciuic.messages import Message, code_of, join, localize
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.slurm.location import run_arguments
 from ciuic.slurm.scheduler.orphans import still_running
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.states import ExitCode, RunState
 from ciuic.supervisor.adapters.adoption import displacement
 from ciuic.supervisor.adapters.leadership import current_holder
@@ -67,7 +67,7 @@ from ciuic.supervisor.view.run_view import RunView, view_of
 from ciuic.supervisor.view.speed import speed_lines
 from ciuic.supervisor.view.status import run_row, speed_output
 from ciuic.supervisor.view.summary import recommendation, situation
-from ciuic.supervisor.view.timeline import _in_context
+from ciuic.supervisor.view.timeline import in_context
 from ciuic.system.errors import plainly, warning
 from ciuic.system.files import lock_is_held
 from ciuic.system.machine import reap_orphans, sigterm_is_lost, wrappers
@@ -194,7 +194,7 @@ class _Follower:
         self._observer = Observer(run)
         self._delivery = _delivery(followed, terminal) if self._config.job.command else None
         self._output = (
-            _ProgramOutput(
+            ProgramOutput(
                 run,
                 followed.attempt,
                 followed.tail * (followed.node_rank is None),
@@ -327,7 +327,7 @@ class _Follower:
                 news += [] if steps_recorded(self._history) else [Message("follow.restarted")]
             if event.seq > self._followed.seq and event.epoch and _is_news(event.body) and self._answered < 2:
                 body = replace(event.body, happened_at=0.0)  # its output has only just been shown
-                costed = _in_context(event.body, self._history, counted=steps_recorded(self._history))
+                costed = in_context(event.body, self._history, counted=steps_recorded(self._history))
                 line = one_line(costed or DESCRIPTIONS[type(body)](body), _LINE_BYTES)
                 if isinstance(event.body, ev.AlertFailed):  # at each retry
                     self._say_once(line)
@@ -397,7 +397,7 @@ class _Follower:
             executor_of(config.job).scheduler and not self._run.attempt(self._history.at[0]).claim.exists()
         )
         if (waiting or not self._supervises) and time.monotonic() >= self._queue_at:
-            self._queue_at, slurm = time.monotonic() + _QUEUE_S[1], Patience(LOOK_S)
+            self._queue_at, slurm = time.monotonic() + _QUEUE_S[1], QueryDeadline(LOOK_S)
         reading = observe(
             self._run, config, self._history, now, time.monotonic(), slurm=slurm, observer=self._observer
         )
@@ -405,7 +405,7 @@ class _Follower:
         if self.node and self._followed.node_rank == 0:
             self.node.leave_if_finished(reading.observation)
         if slurm and waiting:
-            self._say_once(situation(view, spoken()))
+            self._say_once(situation(view, current_language()))
         self._conditions.note(view)
         self._progress = (
             "" if config.job.command or view.state is not RunState.RUNNING else self._trained(view)
@@ -441,7 +441,7 @@ class _Follower:
         if trend.tokens_per_s:
             parts.append(Message("follow.speed", tokens=trend.tokens_per_s[-1]))
         if view.left_s is not None:
-            parts.append(Message("follow.time_left", time=duration(view.left_s, spoken())))
+            parts.append(Message("follow.time_left", time=duration(view.left_s, current_language())))
         return "   ".join(map(localize, parts))
 
     def _answer_signals(self) -> None:
@@ -482,7 +482,7 @@ class _Follower:
             self._terminal.say(plainly(error))
 
     def _summarize(self) -> RunView:
-        now, lang, ciuic = time.time(), spoken(), command_name()
+        now, lang, ciuic = time.time(), current_language(), command_name()
         view = view_of(read(self._run, now, time.monotonic(), slurm=None), now, supervised=self._supervises)
         if self._output is not None and not self._config.job.command and (trained := self._trained(view)):
             self._terminal.output([trained + "\n"])
@@ -571,4 +571,4 @@ def _is_news(body: ev.Body) -> bool:
 
 
 def _facts(view: RunView) -> RunRow:
-    return rendered(run_row(view), partial(view.translate, lang=spoken()))
+    return rendered(run_row(view), partial(view.translate, lang=current_language()))

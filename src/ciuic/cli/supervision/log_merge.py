@@ -12,7 +12,7 @@ from typing import Final
 
 from ciuic.config import ConfigError, read_resolved
 from ciuic.formats import spool
-from ciuic.formats.layout import _UNFINISHED, RunDir, by_number
+from ciuic.formats.layout import UNFINISHED, RunDir, by_number
 from ciuic.messages import Message
 from ciuic.slurm.sbatch.job_output import launch_lines
 from ciuic.supervisor.adapters.readers.tail import Tail
@@ -203,7 +203,7 @@ class _Written:
     notes: list[str]
 
 
-class _ProgramOutput:
+class ProgramOutput:
     """What the program itself has written, without stamps and the agents' lines. `tail`: of what is there already."""
 
     def __init__(self, run: RunDir, attempt: int, tail: int, *, delivered: bool = False) -> None:
@@ -250,9 +250,9 @@ class _ProgramOutput:
         """The present state of a progress bar, on the first node that has one."""
         for _, paths in () if self._logs.merged_streams else self._logs.found[-1:]:
             found = (
-                [paths[0].with_suffix(_UNFINISHED)]
+                [paths[0].with_suffix(UNFINISHED)]
                 if self._logs.own
-                else paths[0].parent.glob(f"*{_UNFINISHED}")
+                else paths[0].parent.glob(f"*{UNFINISHED}")
             )
             for path in sorted(found, key=lambda path: by_number(path.name))[:4]:
                 if text := (files.read_bytes(path) or b"").partition(b"\0")[0].decode(errors="ignore"):

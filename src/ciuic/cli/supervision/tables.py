@@ -21,7 +21,7 @@ from ciuic.supervisor.adapters.leadership import Holder
 from ciuic.supervisor.core.messages import snapshots
 from ciuic.supervisor.core.messages.events import user
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.messages.snapshots import _restart_kind
+from ciuic.supervisor.core.messages.snapshots import restart_kind
 from ciuic.supervisor.core.messages.translation import translate
 from ciuic.supervisor.core.messages.truncate import duration, one_line
 from ciuic.supervisor.view.labels import (
@@ -147,11 +147,11 @@ def _snapshot_lines(facts: Facts, lang: str) -> list[str]:
         said = snapshots.resumed(
             found["step"], found["tier"], found["fallback"], found["restored_from"], check
         )
-        kind = _restart_kind(found.get("warm", False), found.get("cold"))
+        kind = restart_kind(found.get("warm", False), found.get("cold"))
         lines += [localize(line, lang) for line in (said, kind) if line]
     elif facts.get("custom_script"):  # it may not report the step that it resumes from
         newest = (item for attempt in facts["attempts"][-1:] for item in attempt["generations"][-1:])
-        kinds = (_restart_kind(item.get("warm", False), item.get("cold")) for item in newest)
+        kinds = (restart_kind(item.get("warm", False), item.get("cold")) for item in newest)
         lines += [localize(kind, lang) for kind in kinds if kind]
     return lines
 

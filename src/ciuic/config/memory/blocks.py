@@ -13,7 +13,7 @@ from ciuic.config.models.size import head_size
 
 FP32 = 4
 _INDEX = 8  # bytes of an int64
-_INDEXER_QUERIES = 256  # of a sample, that the trainer scores against all keys at a time for V3.2's loss
+INDEXER_QUERIES = 256  # of a sample, that the trainer scores against all keys at a time for V3.2's loss
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -212,7 +212,7 @@ class Network:
         return self._tokens * (scores + (FP32 + self.width) * heads * size)
 
     def _chunk_scores(self, heads: int) -> int:
-        queries = self._config.batch.micro_batch_size * min(_INDEXER_QUERIES, self._length)
+        queries = self._config.batch.micro_batch_size * min(INDEXER_QUERIES, self._length)
         return FP32 * queries * heads * self._length
 
     def _indexer_targets(self, blocks: list[Block]) -> Block:

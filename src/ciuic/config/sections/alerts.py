@@ -115,7 +115,7 @@ class Webhook(Receiver):
     per_minute: Annotated[int, Field(ge=1, le=600)] = 60
 
 
-class _Apprise(Receiver):
+class Apprise(Receiver):
     """Slack, e-mail and the other services of Apprise; needs the `apprise` extra. `secret_env`, `base_url`, `mention` and `proxy` do not apply."""
 
     service: ClassVar[str] = "apprise"
@@ -129,12 +129,12 @@ class _Apprise(Receiver):
         return super().problems() + [
             located(key, Message("notify.apprise_setting"))
             for key in ("secret_env", "base_url", "mention", "proxy")
-            if getattr(self, key) != getattr(_Apprise(), key)
+            if getattr(self, key) != getattr(Apprise(), key)
         ]
 
 
-_DEFAULTS = (WeCom(), Feishu(), DingTalk(), Webhook(), _Apprise())
-_VARIABLES = tuple(receiver.key_env for receiver in _DEFAULTS)
+DEFAULTS = (WeCom(), Feishu(), DingTalk(), Webhook(), Apprise())
+VARIABLES = tuple(receiver.key_env for receiver in DEFAULTS)
 
 
 def _listed(value: Any) -> Any:
@@ -153,7 +153,7 @@ class Alerts(Section):
     """DingTalk (钉钉) custom bots."""
     webhook: Annotated[list[Webhook], BeforeValidator(_listed)] = Field(default_factory=list)
     """Generic webhooks, which receive JSON: `{"title", "text", "severity", "run", ...}`."""
-    apprise: Annotated[list[_Apprise], BeforeValidator(_listed)] = Field(default_factory=list)
+    apprise: Annotated[list[Apprise], BeforeValidator(_listed)] = Field(default_factory=list)
     """Slack, e-mail and other services, through Apprise."""
     full_text: bool = False
     """Quote the program's error message and last output, which may hold its data."""
@@ -173,7 +173,7 @@ class Alerts(Section):
     @property
     def secrets(self) -> frozenset[str]:
         """Names of the environment variables that hold keys: nobody below the supervisor needs them."""
-        return frozenset(_VARIABLES).union(*(receiver.secrets for receiver in self.receivers))
+        return frozenset(VARIABLES).union(*(receiver.secrets for receiver in self.receivers))
 
     def contradictions(self) -> list[str]:
         found, seen = [], set()

@@ -11,7 +11,7 @@ from ciuic.config.sections.scope import ALL, CUSTOM
 from ciuic.messages import Message
 from ciuic.system.errors import located
 
-_STEP = re.compile(r"(?<!\$)\{step\}")  # `${step}` is a variable of a shell or of Hydra
+STEP = re.compile(r"(?<!\$)\{step\}")  # `${step}` is a variable of a shell or of Hydra
 
 
 class Checkpoint(Section):
@@ -102,7 +102,7 @@ class Checkpoint(Section):
                     Message("config.interval_bounds", least=self.auto_least_minutes, most=most),
                 )
             )
-        if any(map(_STEP.search, self.resume_args)) and not glob.has_magic(self.foreign_glob or "*"):
+        if any(map(STEP.search, self.resume_args)) and not glob.has_magic(self.foreign_glob or "*"):
             found.append(located("resume_args", Message("config.step_without_wildcard")))
         try:
             groups = re.compile(self.foreign_step).groups

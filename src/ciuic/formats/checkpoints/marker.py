@@ -7,7 +7,7 @@ from pathlib import Path
 from ciuic.formats.checkpoints.pattern import CheckpointPattern, Match
 from ciuic.system import files
 from ciuic_hook.shared.programs import MARKER, Layout
-from ciuic_hook.shared.saves.ledger import Entry
+from ciuic_hook.shared.saves.ledger import LedgerEntry
 
 _STEP = r"(\d+)$"
 
@@ -52,7 +52,7 @@ def named_step(marker: Path) -> int | None:
     return int(text) if re.fullmatch(r"\s*[0-9]{1,18}\s*", text) else None
 
 
-def point_to(save: Entry) -> None:
+def point_to(save: LedgerEntry) -> None:
     """Make the marker name this checkpoint, if it has one. A program loads nothing else."""
     marker = Path(save.folder, MARKER)
     if save.signature == MARKER and Path(save.path).is_dir() and named_step(marker) != save.step:

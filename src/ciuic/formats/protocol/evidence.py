@@ -104,7 +104,7 @@ class NodeEvidence:
     batches: Mapping[str, str] = field(default_factory=dict)  # those ranks → a `_batch.Batch` as JSON
 
 
-def _reads_batch(worker: WorkerEvidence) -> bool:
+def reads_batch(worker: WorkerEvidence) -> bool:
     """Whether its main thread is inside a DataLoader of torch."""
     frames = worker.threads[0].frames if worker.threads else ()
     return any(frame.file.endswith("/data/dataloader.py") for frame in frames)

@@ -20,7 +20,7 @@ from ciuic.formats.decoding import AnyPhase, AnySource, Real
 from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault
 from ciuic.formats.protocol.non_finite import NonFinite
 from ciuic.formats.protocol.shortening import PACKED, shortened, unpacked
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import restore_codes, with_codes
 from ciuic.states import AgentPhase, Phase, Source
 from ciuic.system.nfs import make_directory, open_shared
@@ -52,7 +52,7 @@ _FAULT_KINDS = {kind.value: kind for kind in FaultKind}
 
 
 @dataclass(frozen=True, kw_only=True)
-class WorkerBeat:
+class WorkerHeartbeat:
     """One worker. `idle_s`: seconds since its counter moved, on the agent's own monotonic clock.
 
     `exit_code` is None while it lives; negative for a signal, as in `subprocess`. `exit_age_s` counts from
@@ -88,7 +88,7 @@ class WorkerBeat:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Beat:
+class Heartbeat:
     """One node. `sequence` moves with every beat; `port` is the listening socket for the next generation."""
 
     node: str
@@ -102,7 +102,7 @@ class Beat:
     address: str = ""
     port: int = 0
     done_code: int | None = None  # exit code with which this agent means to leave
-    workers: tuple[WorkerBeat, ...] = ()
+    workers: tuple[WorkerHeartbeat, ...] = ()
     orders_done: tuple[str, ...] = ()
     usual: Mapping[str, float] = field(default_factory=dict)
     """Phase word → longest time (s) for which a worker's counter stood still in it and then moved on, since the
@@ -120,11 +120,11 @@ class Beat:
     capabilities: tuple[str, ...] = ()  # that all of `workers` have reported
     parked: tuple[int, ...] = ()
     """Ready for a warm restart: the number of ranks here, and their world size. Empty if no process is left."""
-    training: Training | None = None  # of a custom script
+    training: TrainingStatus | None = None  # of a custom script
     task: int | None = None  # the agent's number in its Slurm step, if that has an output file for each task
 
 
-def encode(beat: Beat) -> bytes:
+def encode(beat: Heartbeat) -> bytes:
     """SIZE bytes. What does not fit is shortened: progress, GPU faults and the health that policy reads stay."""
     value = asdict(beat)
     for key in ("gpu_faults", "signal", "non_finite", "capabilities", "parked", "training"):
@@ -158,7 +158,7 @@ def _compact(worker: dict[str, Any]) -> None:
             del worker[key]
 
 
-def _codes(beat: Beat) -> dict[str, Any]:
+def _codes(beat: Heartbeat) -> dict[str, Any]:
     """Message codes, only where the supervisor quotes the text: it decodes thousands of heartbeats a second."""
     coded = with_codes({"notes": beat.notes}) if beat.done_code is not None else {}
     if UNFIT in beat.health:
@@ -166,7 +166,7 @@ def _codes(beat: Beat) -> dict[str, Any]:
     return coded
 
 
-def decode(data: bytes) -> Beat | None:
+def decode(data: bytes) -> Heartbeat | None:
     """The beat in these bytes; None if they are torn, empty or of another make."""
     if data[: len(_MAGIC)] != _MAGIC:
         return None
@@ -187,7 +187,7 @@ def _parse(body: bytes) -> Any:
         return json.loads(body)
 
 
-def _beat(value: dict[str, Any]) -> Beat:
+def _beat(value: dict[str, Any]) -> Heartbeat:
     if "notes_code" in value:
         value = restore_codes(value)
     if UNFIT in value["health"]:
@@ -200,10 +200,10 @@ def _beat(value: dict[str, Any]) -> Beat:
     for key, convert in _CONVERTED:
         if key in value:
             value[key] = convert(value[key])
-    return _instance(Beat, value)
+    return _instance(Heartbeat, value)
 
 
-def _workers(items: list[dict[str, Any]]) -> tuple[WorkerBeat, ...]:
+def _workers(items: list[dict[str, Any]]) -> tuple[WorkerHeartbeat, ...]:
     unknown = Phase.UNKNOWN  # looking up a member of an enum is slow
     for item in items:
         _WORKER_KEYS(item)
@@ -214,7 +214,7 @@ def _workers(items: list[dict[str, Any]]) -> tuple[WorkerBeat, ...]:
             item["source"] = Source.of(item["source"])
         if "spent" not in item:
             item["spent"] = {}
-    return tuple([_instance(WorkerBeat, item) for item in items])
+    return tuple([_instance(WorkerHeartbeat, item) for item in items])
 
 
 def _instance(kind: type[_T], attributes: dict[str, Any]) -> _T:
@@ -248,18 +248,18 @@ _CONVERTED: tuple[tuple[str, Callable[[Any], object]], ...] = (
     ("non_finite", NonFinite.of),
     ("capabilities", tuple),
     ("parked", tuple),
-    ("training", Training.of),
+    ("training", TrainingStatus.of),
 )
 
 
-class BeatFile:
+class HeartbeatFile:
     """The writing side: one descriptor held open, one pwrite and one fsync a beat."""
 
     def __init__(self, path: Path) -> None:
         make_directory(path.parent, parents=True)
         self._descriptor = open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
-    def write(self, beat: Beat) -> None:
+    def write(self, beat: Heartbeat) -> None:
         os.pwrite(self._descriptor, encode(beat), 0)
         os.fsync(self._descriptor)
 
@@ -267,7 +267,7 @@ class BeatFile:
         os.close(self._descriptor)
 
 
-def read_beat(path: Path) -> Beat | None:
+def read_beat(path: Path) -> Heartbeat | None:
     """The newest beat, opened afresh; None when torn or not there yet. Other errors are raised."""
     try:  # thousands a second: without the layers of open()
         descriptor = open_shared(path, os.O_RDONLY | os.O_CLOEXEC)

@@ -16,7 +16,7 @@ from typing import Any
 
 from ciuic.formats.layout import AttemptDir
 from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault, uncontained
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat, read_beat
 from ciuic.formats.protocol.non_finite import LOSS, NonFinite
 from ciuic.formats.snapshots.report import SNAPSHOTS
 from ciuic.states import AgentPhase
@@ -35,7 +35,7 @@ _KEPT = 3  # summaries, for readers that have just listed the directory
 Facts = dict[str, Any]
 
 
-def facts_of(beat: Beat) -> Facts:
+def facts_of(beat: Heartbeat) -> Facts:
     """The part of a heartbeat that other agents act on. It does not change during training."""
     health = {name: beat.health[name] for name in _HEALTH if beat.health.get(name)}
     if SNAPSHOTS in beat.health:
@@ -50,15 +50,15 @@ def facts_of(beat: Beat) -> Facts:
     }
 
 
-def beat_of(node: str, attempt: int, sequence: int, facts: Facts) -> Beat:
+def beat_of(node: str, attempt: int, sequence: int, facts: Facts) -> Heartbeat:
     """A heartbeat with only these facts. Its workers have no ranks, and their step is 1 once one has a step."""
     workers = tuple(
-        WorkerBeat(
+        WorkerHeartbeat(
             rank=0, local_rank=0, pid=pid, exit_code=code, stand_in=stand_in, step=int(facts["stepped"])
         )
         for pid, code, stand_in in facts["workers"]
     )
-    return Beat(
+    return Heartbeat(
         node=node,
         attempt=attempt,
         sequence=sequence,
@@ -111,7 +111,7 @@ class SummaryFiles:
             return False
         return True
 
-    def mark(self, beat: Beat) -> None:
+    def mark(self, beat: Heartbeat) -> None:
         """Ask the next writer to read this heartbeat."""
         nfs.make_directory(self._markers / f"{beat.node}@{beat.sequence}", parents=True)
 
@@ -123,7 +123,7 @@ class SummaryFiles:
         with os.scandir(self._markers) as entries:
             return [entry.name for entry in itertools.islice(entries, BATCH)]
 
-    def write(self, own: Beat) -> None:
+    def write(self, own: Heartbeat) -> None:
         """The next summary, unless another agent has written it."""
         nodes = {**self.newest.nodes, own.node: (own.sequence, facts_of(own))}
         done = []

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable
 
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import Message, join
 
 RUNAWAY_OUTPUT = "runaway_output"  # {"omitted_bytes": int, "files": the user's own files, which keep growing}
 
 
-def runaway_output(beats: Iterable[Beat]) -> str:
+def runaway_output(beats: Iterable[Heartbeat]) -> str:
     """A description for people; empty if no node has exceeded the limit."""
     reports = {beat.node: beat.health[RUNAWAY_OUTPUT] for beat in beats if RUNAWAY_OUTPUT in beat.health}
     if not reports:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import Phase, Source
 
 TIMES = "times"
@@ -20,7 +20,7 @@ class Milestones:
     first_step: int = 0
     reached: dict[str, float] = field(default_factory=dict)
 
-    def report(self, workers: Sequence[WorkerBeat], now: float, utc: float) -> dict[str, float]:
+    def report(self, workers: Sequence[WorkerHeartbeat], now: float, utc: float) -> dict[str, float]:
         """The value of `TIMES` for a beat with these workers. `utc` is `now` on the wall clock."""
         self.reached.setdefault("started", now)
         if counting := [worker for worker in workers if _counts(worker)]:
@@ -33,6 +33,6 @@ class Milestones:
         return {"at": round(utc, 3), "first_step": self.first_step, **ages}
 
 
-def _counts(worker: WorkerBeat) -> bool:
+def _counts(worker: WorkerHeartbeat) -> bool:
     reports = worker.source in {Source.PROGRAM, Source.FRAMEWORK} and worker.phase is not Phase.UNKNOWN
     return worker.phase not in _STARTING and (reports or worker.step > 0)

@@ -8,7 +8,7 @@ LAUNCHER_DIED = "LauncherDied"  # `exception_type` of a command whose launcher h
 
 
 @dataclass(frozen=True, kw_only=True)
-class Training:
+class TrainingStatus:
     """Of one generation. It outlasts the ranks."""
 
     step: int = 0
@@ -35,11 +35,11 @@ class Training:
     loss: float | None = None  # of that loop's first rank here, if it is finite
 
     def compact(self) -> dict[str, Any]:
-        default = asdict(Training())
+        default = asdict(TrainingStatus())
         return {key: value for key, value in asdict(self).items() if value != default[key]}
 
     @classmethod
-    def of(cls, value: Mapping[str, Any]) -> "Training":
+    def of(cls, value: Mapping[str, Any]) -> "TrainingStatus":
         """From JSON, also that of a later release."""
         known = {item.name: value[item.name] for item in fields(cls) if item.name in value}
         return cls(**{**known, **{key: tuple(value.get(key, ())) for key in ("exited", "awaited")}})

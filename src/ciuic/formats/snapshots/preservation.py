@@ -16,7 +16,7 @@ class Ending(Enum):
     INTERRUPTED = auto()  # a stop, a pause, a time limit, a new job, or a restart that will not use them
 
 
-class Fate(Enum):
+class SnapshotDisposition(Enum):
     """What becomes of the newest snapshot."""
 
     KEEP = auto()
@@ -25,13 +25,13 @@ class Fate(Enum):
     OBSOLETE = auto()  # it holds nothing of value
 
 
-def fate(ending: Ending, *, unsaved: bool = True, corrupt: bool = False) -> Fate:
+def fate(ending: Ending, *, unsaved: bool = True, corrupt: bool = False) -> SnapshotDisposition:
     """`unsaved`: it may be newer than every checkpoint. `corrupt`: there is evidence that its state is wrong.
 
     A failure after a resume is no such evidence: it is a reason to try another state, but not to lose this one.
     """
     if ending is Ending.NONE:
-        return Fate.KEEP
+        return SnapshotDisposition.KEEP
     if ending is Ending.FINISHED or corrupt or not unsaved:
-        return Fate.OBSOLETE
-    return Fate.DISCARD if ending is Ending.CANCELLED else Fate.WRITE
+        return SnapshotDisposition.OBSOLETE
+    return SnapshotDisposition.DISCARD if ending is Ending.CANCELLED else SnapshotDisposition.WRITE

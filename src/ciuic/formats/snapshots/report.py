@@ -5,7 +5,7 @@ from enum import StrEnum
 from typing import Any
 
 from ciuic.formats.decoding import Text, from_json
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import restore_codes, with_codes
 
 SNAPSHOTS = "snapshots"
@@ -47,7 +47,7 @@ class SnapshotReport:
         return with_codes(value)
 
 
-def snapshot_report(beat: Beat) -> SnapshotReport | None:
+def snapshot_report(beat: Heartbeat) -> SnapshotReport | None:
     """None if this agent has no snapshot server, or its report cannot be understood."""
     try:
         return from_json(SnapshotReport, restore_codes(beat.health[SNAPSHOTS]))

@@ -50,7 +50,7 @@ def choose_hcas(machine: Machine) -> HcaChoice:
     """The HCAs for the GPUs of this machine, with what was left out and why."""
     if not machine.hcas:
         return HcaChoice(setting=None, reason=Message("network.no_hca"))
-    sieve = _Sieve()
+    sieve = _Exclusions()
     eligible = [hca for hca in machine.hcas if not sieve.drop(hca, unsuited(machine, hca))]
     ports: _Ports = [(hca, port) for hca in eligible for port in hca.ports]
     near = _beside(machine, eligible)
@@ -249,7 +249,7 @@ def _warnings(left: _Ports, near: _Near | None, ports: _Ports, awake: _Ports) ->
         yield Message("network.no_local_hca_active", names=missing)
 
 
-class _Sieve:
+class _Exclusions:
     """Takes candidates out and remembers the first reason for each."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from ciuic_hook.adapters.common import steps as counting
 from ciuic_hook.adapters.common.program_saves import FEATURE, Call, Observer
 from ciuic_hook.adapters.common.save_on_request import renamer, repeater
 from ciuic_hook.adapters.common.steps import steps
-from ciuic_hook.runtime.patching import _wrap_all
+from ciuic_hook.runtime.patching import wrap_all
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.progress import Phase
 from ciuic_hook.shared.saves.ledger import ACCELERATE
@@ -24,12 +24,12 @@ _trains: Callable[[], Any] = type(None)  # the accelerator of the last backward 
 @cache
 def instrument(module: Any) -> None:
     arounds = {"prepare_optimizer": _prepare, "backward": _backward, "save_state": _save, "load_state": _load}
-    _wrap_all(module.Accelerator, arounds)
+    wrap_all(module.Accelerator, arounds)
 
 
 @cache
 def instrument_loaders(module: Any) -> None:
-    _wrap_all(module, {"DataLoaderShard.__iter__": _batches, "DataLoaderDispatcher.__iter__": _batches})
+    wrap_all(module, {"DataLoaderShard.__iter__": _batches, "DataLoaderDispatcher.__iter__": _batches})
 
 
 def _engine_step(accelerator: Any) -> int | None:

@@ -8,20 +8,27 @@ from functools import partial
 from typing import Any
 
 from ciuic_hook import this_process
-from ciuic_hook.resume.run_context import Job, current_job
+from ciuic_hook.resume.run_context import RunContext, current_context
 from ciuic_hook.runtime.numerics import watch
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.measuring.loss_level import LossLevel
 from ciuic_hook.shared.measuring.readback import Readback, capturing, scalar
 from ciuic_hook.shared.progress import step_on
-from ciuic_hook.shared.saves.ledger import BEFORE_JUMP, Entry, Kind, newest, trusted_saves, written_folders
+from ciuic_hook.shared.saves.ledger import (
+    BEFORE_JUMP,
+    Kind,
+    LedgerEntry,
+    newest,
+    trusted_saves,
+    written_folders,
+)
 from ciuic_hook.shared.saves.protection import damaged, size_of
 from ciuic_hook.shared.saves.space import free_space
 
 FEATURE = "watching for a jump of the loss"
 _unscaled: list[Any] = []  # the loss of the coming backward pass
-_current: tuple[Training | None, _Jumps | None] = (None, None)
+_current: tuple[StepReporter | None, _Jumps | None] = (None, None)
 
 
 def scaling(loss: Any) -> None:
@@ -31,11 +38,11 @@ def scaling(loss: Any) -> None:
 def note(loss: Any, reported: bool = False) -> None:
     """The loss of a backward pass, or one that the program reports, which then replaces those."""
     global _current  # noqa: PLW0603
-    loss, holder = _unscaled.pop() if _unscaled and not reported else loss, Training.holder
+    loss, holder = _unscaled.pop() if _unscaled and not reported else loss, StepReporter.holder
     if holder is None or holder.rank is not this_process.current() or watch.paused() or capturing():
         return
     if holder is not _current[0]:
-        job, training = current_job(), watch.training()
+        job, training = current_context(), watch.training()
         watches = job and training and job.settings.jumps and not holder.rank.record.rank
         _current = (holder, _Jumps(job, training) if job and watches else None)
     if _current[1] is not None:
@@ -45,14 +52,14 @@ def note(loss: Any, reported: bool = False) -> None:
 class _Jumps:
     """Of one training. Never waits for a device."""
 
-    def __init__(self, job: Job, training: str) -> None:
+    def __init__(self, job: RunContext, training: str) -> None:
         self._job, self._training, self._reads = job, training, Readback()
         known = newest(job.entries(), Kind.JUMPED, training)
         self._level = LossLevel(**known.source) if known else LossLevel()
         self._step, self._loss, self._rate = 0, 0.0, 0.0
         self._updates: tuple[int, list[int]] = (0, [])
         self._reported = self._adversarial = False
-        self._held: Entry | None = None
+        self._held: LedgerEntry | None = None
         job.on_report = partial(attempt, FEATURE, self._on_report)
         if not self._level.high:
             self._release()
@@ -89,7 +96,7 @@ class _Jumps:
         if self._held and not self._level.since:
             self._release()
 
-    def _on_report(self, entry: Entry) -> None:
+    def _on_report(self, entry: LedgerEntry) -> None:
         """A save may remove the one before it, so that is kept as soon as the loss rises."""
         if entry.training == self._training and entry.kind in {Kind.SAVING, Kind.FINISHED, Kind.LEFT}:
             self._reads.poll()
@@ -99,7 +106,7 @@ class _Jumps:
             elif self._held and not self._level.high:
                 self._release()
 
-    def _hold(self) -> Entry | None:
+    def _hold(self) -> LedgerEntry | None:
         """The update just before the first high loss may have done the damage, so its save is the last choice."""
         job, last = self._job, self._level.since - 1
         saves = [

@@ -21,14 +21,14 @@ from typing import Any
 
 from ciuic_hook.adapters.common.steps import steps
 from ciuic_hook.resume.matching import stable
-from ciuic_hook.resume.run_context import Job, current_job, stop
+from ciuic_hook.resume.run_context import RunContext, current_context, stop
 from ciuic_hook.runtime.numerics import watch
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.measuring.stopwatch import saving
 from ciuic_hook.shared.programs import OBSERVED
 from ciuic_hook.shared.progress import Phase, default_store
-from ciuic_hook.shared.saves.ledger import DCP, ENGINE, FABRIC, Entry, Kind, newest, of_kind
+from ciuic_hook.shared.saves.ledger import DCP, ENGINE, FABRIC, Kind, LedgerEntry, newest, of_kind
 from ciuic_hook.shared.saves.protection import SMALL, stamps
 from ciuic_hook.shared.snapshots.capture import capturing
 from ciuic_hook.shared.training.weights import is_sharded
@@ -83,7 +83,7 @@ def _fitness(path: str, weights_only: bool) -> int:
 class Save:
     """One checkpoint, on rank 0. The program may still add files or rename it, until its next step."""
 
-    def __init__(self, job: Job | None, call: Call, path: str, key: str) -> None:
+    def __init__(self, job: RunContext | None, call: Call, path: str, key: str) -> None:
         self.call, self.path, self._job, self._key = call, path, job, key
         self.waits: list[Callable[[], bool]] = []
         self.moved_on = self.written = False
@@ -130,7 +130,7 @@ class Save:
         finished = self._store.add(self._key + "/out", 0)
         return bool(finished == (self.callers() if self.moved_on or alone else self._size))
 
-    def look(self, *, alone: bool = False) -> bool:
+    def poll(self, *, alone: bool = False) -> bool:
         """Record it if it is complete, and again if it has changed. Whether it is complete."""
         with self._lock:
             if not self._complete(alone):
@@ -156,7 +156,7 @@ class Save:
                 self._job.saved(replace(save, reason=self.call.reason, source=facts), _broken=self._broken)
             return True
 
-    def _entry(self, kind: Kind, path: str) -> Entry:
+    def _entry(self, kind: Kind, path: str) -> LedgerEntry:
         assert self._job is not None
         self._serial += 1
         facts = {"training": self.call.framework, "framework": self.call.framework, "serial": self._serial}
@@ -166,7 +166,7 @@ class Save:
 class Observer:
     """One for each job. `last`: the program's newest save, and rank 0's view of it."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: RunContext) -> None:
         self._job, self._records = job, not job.settings.pattern  # the user's pattern says what counts
         self.last: tuple[Call, Save | None] | None = None
         self._open: list[Save] = []
@@ -213,7 +213,7 @@ class Observer:
         self._records, self.blind = False, True
         self._open.clear()
 
-    def loaded(self, framework: str, path: str, step: int | None = None) -> Entry | None:
+    def loaded(self, framework: str, path: str, step: int | None = None) -> LedgerEntry | None:
         """`step`: if the library knows it. Returns the record of that checkpoint."""
         path = os.path.realpath(path)
         saves = [item for item in of_kind(self._job.entries(), Kind.SAVED) if item.training in OBSERVED]
@@ -286,12 +286,12 @@ class Observer:
         elif save is not None and save in self._open:
             save.waits += filter(None, [done])
             save.returned()
-            if not save.look(alone=self._alone):
+            if not save.poll(alone=self._alone):
                 threading.Thread(target=attempt, args=(FEATURE, self._await, save), daemon=True).start()
 
     def _await(self, save: Save) -> None:
         with contextlib.suppress(RuntimeError):  # the store's host has exited
-            while save in self._open and not save.look():
+            while save in self._open and not save.poll():
                 time.sleep(_POLL_S)
 
     def settle(self, seconds: float = 0.0) -> None:
@@ -300,7 +300,7 @@ class Observer:
         for save in list(self._open):
             save.moved_on |= not (seconds and hasattr(sys, "last_value"))
             with contextlib.suppress(RuntimeError):
-                while not (done := save.look()) and save.moved_on and save.written and not save.waits:
+                while not (done := save.poll()) and save.moved_on and save.written and not save.waits:
                     if time.monotonic() >= deadline:
                         break
                     time.sleep(_POLL_S)
@@ -325,7 +325,7 @@ class Observer:
             stop(self._job.refusal(Kind.BEHIND, save))
 
 
-def _paths(save: Entry) -> set[str]:
+def _paths(save: LedgerEntry) -> set[str]:
     names = save.files if save.training == ENGINE else [save.path]
     return {os.path.realpath(os.path.join(save.folder, name)) for name in names}
 
@@ -342,8 +342,8 @@ _observers = cache(Observer)
 
 def observer(framework: str) -> Observer | None:
     """None where Trainer, Lightning or `keep` records the checkpoints."""
-    job = attempt(FEATURE, current_job)
-    foreign = Training.holder is not None and Training.holder.framework not in OBSERVED
+    job = attempt(FEATURE, current_context)
+    foreign = StepReporter.holder is not None and StepReporter.holder.framework not in OBSERVED
     if job is None or job.depth or (framework != ENGINE and (job.trainings or foreign)):
         return None
     return _observers(job)
@@ -366,7 +366,7 @@ def nested() -> bool:
 
 @contextlib.contextmanager
 def outermost(phase: Phase) -> Iterator[None]:
-    training = Training.holder
+    training = StepReporter.holder
     enter = training.enter if training and training.framework in OBSERVED else bool
     calling.add(threading.get_ident())
     attempt(FEATURE, enter, phase)

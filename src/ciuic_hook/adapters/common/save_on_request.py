@@ -13,9 +13,9 @@ from dataclasses import replace
 from ciuic_hook.adapters.common import program_saves
 from ciuic_hook.adapters.common.program_saves import OF_ONE_RANK, REQUESTED, Call, Save
 from ciuic_hook.runtime import saving
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt, note
-from ciuic_hook.shared.saves.ledger import Entry
+from ciuic_hook.shared.saves.ledger import LedgerEntry
 from ciuic_hook.shared.training.agreement import Ranks
 
 _STATE = (".json", ".pt", ".pth", ".pkl", ".bin", ".yaml", ".yml", ".txt")
@@ -62,7 +62,7 @@ class Repeater:
         self._judged = False
         self._step = 0
 
-    def resumed(self, save: Entry | None, call: Call) -> None:
+    def resumed(self, save: LedgerEntry | None, call: Call) -> None:
         """A save that the hook has made was judged before it."""
         if save is not None and save.reason == REQUESTED and not self._judged:
             self._judged, self._call = True, call
@@ -86,9 +86,9 @@ class Repeater:
             self._judged = True
             self._call = last if _is_repeatable(last, save) else None
         call = self._call
-        if call is None or call.again is None or call.framework != framework or Training.holder is None:
+        if call is None or call.again is None or call.framework != framework or StepReporter.holder is None:
             return None
-        self._step, self._request = step, self._request or saving.SaveRequest.listen(Training.holder.rank)
+        self._step, self._request = step, self._request or saving.SaveRequest.listen(StepReporter.holder.rank)
         if self._request is None or not self._request.due(step):
             self._call = call if self._request else None
             return None

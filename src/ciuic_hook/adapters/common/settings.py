@@ -91,4 +91,4 @@ def _write(found: Found) -> None:
     task = os.environ.get("SLURM_PROCID", "0") if process_role.below_srun() else "0"  # not an enclosing job's
     if os.environ.get("RANK", task) == "0" and os.path.isdir(mailbox):
         at = int(os.environ["CIUIC_ATTEMPT"]), int(os.environ["CIUIC_GENERATION"])
-        entries.write_entry(mailbox, entries.Entry(entries.Kind.PROGRAM, *at, source=found._asdict()))
+        entries.write_entry(mailbox, entries.LedgerEntry(entries.Kind.PROGRAM, *at, source=found._asdict()))

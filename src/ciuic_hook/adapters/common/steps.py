@@ -8,10 +8,10 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook.resume.run_context import current_job
+from ciuic_hook.resume.run_context import current_context
 from ciuic_hook.runtime import activity
 from ciuic_hook.runtime.numerics import watch
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.measuring.readback import Readback, capturing, scalar
 from ciuic_hook.shared.progress import Phase
 from ciuic_hook.shared.record import Source
@@ -37,7 +37,7 @@ class Steps:
         self.fresh = False  # the run has saved nothing that a restart could have loaded
         self._named = -1
         self._next: int | None = None  # of a checkpoint that was loaded during the training
-        self._training: Training | None = None
+        self._training: StepReporter | None = None
         self._optimizer: Callable[[], Any] = type(None)
         self._passed_over = self._idle = 0
         self._pending = self._given = self._graphed = False
@@ -62,7 +62,7 @@ class Steps:
 
     def loss(self, loss: Any, divisor: int = 1) -> None:
         """The loss of the next backward pass, before it is scaled. `divisor` of them make a step."""
-        if self._given or not (self.framework or self._certain) or Training.holder is not self._training:
+        if self._given or not (self.framework or self._certain) or StepReporter.holder is not self._training:
             return
         self._given, tensor = True, scalar(loss)
         if tensor is not None and not capturing():
@@ -75,7 +75,7 @@ class Steps:
         if not self._graphed and capturing():  # the replays of a CUDA graph cannot be seen
             self._graphed, self.start = True, None
             activity.counted.update(counted=0)
-            if self._training is not None and Training.holder is self._training:
+            if self._training is not None and StepReporter.holder is self._training:
                 self._training.mark(0, Phase.UNKNOWN)
                 self._training.rank.update(source=Source.ACTIVITY)
 
@@ -120,10 +120,10 @@ class Steps:
         return None if (watch.resumed and not self.fresh) or (self.loaded and counter is None) else 0
 
     def show(self) -> None:
-        if self._training is not None or Training.holder is not None or self.step is None:
+        if self._training is not None or StepReporter.holder is not None or self.step is None:
             return
         if self.framework and not any(name in sys.modules for name in _LOGGED):
-            self._training = Training.open(self.framework)
+            self._training = StepReporter.open(self.framework)
             if self._training is not None:
                 self._training.begin(self.step)
                 self._training.enter(Phase.UNKNOWN)
@@ -131,7 +131,7 @@ class Steps:
 
 def _is_certain(start: int | None) -> bool:
     """After a restart, the optimizer's count must agree with the checkpoint's name, which may count from 0."""
-    if start is None or (job := current_job()) is None:
+    if start is None or (job := current_context()) is None:
         return False
     if job.launch != "0":  # torchrun has restarted it
         return False

@@ -18,10 +18,10 @@ from ciuic_hook.adapters.common.save_on_request import renamer, repeater
 from ciuic_hook.adapters.common.steps import TAKEOVER_CALLS as _TAKEOVER_CALLS
 from ciuic_hook.adapters.torch import phases
 from ciuic_hook.adapters.torch.instrument import inside
-from ciuic_hook.resume.run_context import current_job
+from ciuic_hook.resume.run_context import current_context
 from ciuic_hook.runtime.numerics import watch
-from ciuic_hook.runtime.patching import _wrap_all
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.patching import wrap_all
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt, guarded
 from ciuic_hook.shared.measuring.stopwatch import FEATURE as _TIMING
 from ciuic_hook.shared.programs import OBSERVED
@@ -38,12 +38,12 @@ class _Follower:
     """
 
     def __init__(self) -> None:
-        self._training: Training | None = None
+        self._training: StepReporter | None = None
         self._engine = 0  # its id: a reference would keep the model in memory
         self._passed_over = 0
 
     def trains(self, engine: Any, phase: Phase, loss: Any = None) -> None:
-        holder = Training.holder
+        holder = StepReporter.holder
         if holder is not None and holder is not self._training:
             if holder.framework not in OBSERVED:
                 return
@@ -52,7 +52,7 @@ class _Follower:
             self._passed_over += 1
             return
         if holder is None or id(engine) != self._engine:
-            self._training, self._engine = Training.open("deepspeed"), id(engine)
+            self._training, self._engine = StepReporter.open("deepspeed"), id(engine)
             if self._training is not None:
                 self._training.begin(engine.global_steps)
         self._passed_over = 0
@@ -96,12 +96,12 @@ def instrument(module: Any) -> None:
     }
     if hasattr(module.DeepSpeedEngine, "load_module_state_dict"):
         arounds["load_module_state_dict"] = _load_module
-    _wrap_all(module.DeepSpeedEngine, arounds)
+    wrap_all(module.DeepSpeedEngine, arounds)
 
 
 @cache
 def instrument_pipeline(module: Any) -> None:
-    _wrap_all(
+    wrap_all(
         module.PipelineEngine, {"train_batch": _train_batch, "eval_batch": partial(_during, Phase.EVALUATE)}
     )
 
@@ -229,7 +229,7 @@ def _load_module(original: Callable[..., Any], engine: Any, /, *args: Any, **kwa
 
 def _lacks_only_frozen(model: Any, kwargs: dict[str, Any]) -> bool:
     """Trainer leaves the base weights of a PEFT model out, and before 4.38 demands them when it resumes."""
-    job, saved = current_job(), kwargs.get("checkpoint", {}).get("module") or kwargs.get("state_dict")
+    job, saved = current_context(), kwargs.get("checkpoint", {}).get("module") or kwargs.get("state_dict")
     if job is None or not job.depth or not saved or not hasattr(model, "peft_config"):
         return False
     frozen = {name for name, item in model.named_parameters(remove_duplicate=False) if not item.requires_grad}

@@ -12,8 +12,8 @@ import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ciuic_hook.adapters.hugging_face.state import TrainerProgram
-from ciuic_hook.resume.coordinator import Training
+from ciuic_hook.adapters.hugging_face.state import TrainerStateAdapter
+from ciuic_hook.resume.coordinator import ResumeCoordinator
 from ciuic_hook.shared.log import note
 from ciuic_hook.shared.snapshots.capture import nothing, replaced
 
@@ -34,7 +34,12 @@ class Loads:
     """For the checkpoint that ciuic has chosen. `shards` stand in for those of SHARD_LOADS that get its `path`."""
 
     def __init__(
-        self, trainer: Any, training: Training, program: TrainerProgram, path: str, patch: Callable[..., None]
+        self,
+        trainer: Any,
+        training: ResumeCoordinator,
+        program: TrainerStateAdapter,
+        path: str,
+        patch: Callable[..., None],
     ) -> None:
         self._trainer, self._training, self._program, self._patch = trainer, training, program, patch
         self.path = path

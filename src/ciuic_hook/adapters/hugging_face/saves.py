@@ -15,7 +15,7 @@ from typing import Any
 from ciuic_hook.adapters.common.weights import SUPPLEMENT
 from ciuic_hook.adapters.hugging_face.loads import has_optimizer
 from ciuic_hook.adapters.hugging_face.snapshots import stops_early
-from ciuic_hook.adapters.hugging_face.state import BESIDE, TrainerProgram
+from ciuic_hook.adapters.hugging_face.state import BESIDE, TrainerStateAdapter
 from ciuic_hook.resume.saves import SaveRecorder
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.saves.access import make_private
@@ -39,7 +39,7 @@ class _RequestedSave:
     So it gets the trained parameters that it would lack, and keeps the training state that callbacks delete.
     """
 
-    def __init__(self, program: TrainerProgram, path: str) -> None:
+    def __init__(self, program: TrainerStateAdapter, path: str) -> None:
         self._path, self._aside = path, os.path.join(os.path.dirname(path), ".ciuic-request")
         shutil.rmtree(self._aside, ignore_errors=True)
         make_private(self._aside)
@@ -77,7 +77,7 @@ class Saves:
         self,
         trainer: Any,
         recorder: SaveRecorder,
-        program: TrainerProgram,
+        program: TrainerStateAdapter,
         *,
         size: int,
         usable: bool,

@@ -11,22 +11,24 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from ciuic_hook.adapters.hugging_face.state import TrainerProgram
+from ciuic_hook.adapters.hugging_face.state import TrainerStateAdapter
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.snapshots.capture import replaced
 from ciuic_hook.shared.snapshots.schedule import Boundary, following
 from ciuic_hook.shared.training.global_generators import random_state, set_random_state
-from ciuic_hook.snapshots.interface import Snapshots
+from ciuic_hook.snapshots.interface import TrainingSnapshots
 from ciuic_hook.snapshots.taker import FEATURE
 
 METHOD = "_maybe_log_save_evaluate"
 _FLAGS = ("should_log", "should_evaluate", "should_save")
 
 
-class Boundaries:
+class TrainerStepHook:
     """Surrounds the method that Trainer calls after each step and each epoch. All ranks decide alike."""
 
-    def __init__(self, trainer: Any, program: TrainerProgram, snapshots: Snapshots | None, size: int) -> None:
+    def __init__(
+        self, trainer: Any, program: TrainerStateAdapter, snapshots: TrainingSnapshots | None, size: int
+    ) -> None:
         self._trainer, self._program, self._snapshots = trainer, program, snapshots
         self._step = self._saved = -1  # of the last call, and of the last one that saves
         self.start: int | None = None  # the step at which Trainer's own loop has begun
@@ -66,7 +68,7 @@ class Boundaries:
             snapshots.between_steps(step, Boundary.SAVED if self._saved == step else Boundary.PLAIN)
         return result
 
-    def _take(self, snapshots: Snapshots, record: dict[str, Any], boundary: Boundary) -> None:
+    def _take(self, snapshots: TrainingSnapshots, record: dict[str, Any], boundary: Boundary) -> None:
         self._program.pending = record
         try:
             snapshots.between_steps(self._step, boundary)

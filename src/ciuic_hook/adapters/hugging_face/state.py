@@ -27,11 +27,11 @@ from ciuic_hook.adapters.hugging_face.fsdp import Fsdp2
 from ciuic_hook.adapters.hugging_face.model_files import ModelFiles
 from ciuic_hook.adapters.hugging_face.prefetch import Prefetch
 from ciuic_hook.resume.save_errors import TRIAL, error_of, next_multiple
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.runtime.generators import Generators
 from ciuic_hook.runtime.workers import Workers
 from ciuic_hook.shared.log import attempt
-from ciuic_hook.shared.saves.ledger import Entry
+from ciuic_hook.shared.saves.ledger import LedgerEntry
 from ciuic_hook.shared.saves.protection import files_under
 from ciuic_hook.shared.snapshots.capture import Files, capture, nothing, replaced
 from ciuic_hook.shared.snapshots.client import coded_reason
@@ -47,10 +47,10 @@ _COUNTERS = ("_globalstep_last_logged", "_total_loss_scalar", "_initial_global_s
 _LOADS = ("_load_from_checkpoint", *(name.replace("save", "load") for name in _SAVES))
 
 
-class TrainerProgram(Program):
+class TrainerStateAdapter(StateAdapter):
     """`save`: the program's newest, which shows what else the program saves."""
 
-    def __init__(self, trainer: Any, save: Entry | None, rank: int) -> None:
+    def __init__(self, trainer: Any, save: LedgerEntry | None, rank: int) -> None:
         self.first = rank == 0
         self._trainer, self.device = trainer, trainer.args.device
         self.fsdp = Fsdp2.of(trainer)

@@ -20,19 +20,19 @@ from ciuic_hook.adapters.hugging_face.loads import SHARD_LOADS, Loads
 from ciuic_hook.adapters.hugging_face.saves import FEATURE as _SAVES
 from ciuic_hook.adapters.hugging_face.saves import Saves
 from ciuic_hook.adapters.hugging_face.skips import Skips
-from ciuic_hook.adapters.hugging_face.snapshots import METHOD, Boundaries, left_to_do
-from ciuic_hook.adapters.hugging_face.state import TrainerProgram
+from ciuic_hook.adapters.hugging_face.snapshots import METHOD, TrainerStepHook, left_to_do
+from ciuic_hook.adapters.hugging_face.state import TrainerStateAdapter
 from ciuic_hook.resume import output_dir_check
 from ciuic_hook.resume.checking import FEATURE as _CHECKING
 from ciuic_hook.resume.checking import STEPS
-from ciuic_hook.resume.coordinator import Training as Resumable
-from ciuic_hook.resume.run_context import Job, current_job, in_framework
+from ciuic_hook.resume.coordinator import ResumeCoordinator
+from ciuic_hook.resume.run_context import RunContext, current_context, in_framework
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.runtime import saving
 from ciuic_hook.runtime.batches import FEATURE as _BATCHES
 from ciuic_hook.runtime.numerics import Ending, watch
-from ciuic_hook.runtime.patching import _wrap_all, wrap
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.patching import wrap, wrap_all
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.runtime.workers import Workers
 from ciuic_hook.shared.log import attempt, note
 from ciuic_hook.shared.progress import Phase, TrainerEvents, default_store
@@ -42,7 +42,7 @@ from ciuic_hook.shared.saves.ledger import Kind
 _ARGUMENT = "resume_from_checkpoint"
 _FEATURE = "Trainer progress"
 _RESUMING = "resuming Trainer"
-_calls: dict[int, _Call] = {}  # by the id of the trainer
+_calls: dict[int, TrainerSession] = {}  # by the id of the trainer
 
 
 @functools.cache
@@ -53,7 +53,7 @@ def instrument(module: Any) -> None:
         attempt(_RESUMING, _wrap_train, type(trainer), base)
         original(trainer, *args, **kwargs)
 
-    _wrap_all(module, {"Trainer.__init__": construct, "CallbackHandler.call_event": _call_event})
+    wrap_all(module, {"Trainer.__init__": construct, "CallbackHandler.call_event": _call_event})
     for name in vars(module).keys() & SHARD_LOADS:
         wrap(module, name, functools.partial(_load_shards, name))
     _wrap_train(base, base)
@@ -97,13 +97,17 @@ def _train(innermost: bool, original: Callable[..., Any], trainer: Any, /, *args
         return (call and innermost and attempt(_RESUMING, call.returned, output)) or output
 
 
-def _call_for(trainer: Any, bound: inspect.BoundArguments, scope: contextlib.ExitStack) -> _Call | None:
+def _call_for(
+    trainer: Any, bound: inspect.BoundArguments, scope: contextlib.ExitStack
+) -> TrainerSession | None:
     """The training that an outer `train` has begun, or a new one that lasts as long as `scope`."""
-    call: _Call | None = _calls.get(id(trainer))
-    job = attempt("resuming", current_job)
+    call: TrainerSession | None = _calls.get(id(trainer))
+    job = attempt("resuming", current_context)
     if job is None or (call is not None and not call.entered):
         return call
-    begun: _Call | None = attempt(_RESUMING, _Call, job, trainer, bound.arguments.get(_ARGUMENT))
+    begun: TrainerSession | None = attempt(
+        _RESUMING, TrainerSession, job, trainer, bound.arguments.get(_ARGUMENT)
+    )
     if begun is None:
         attempt("checking the resume", job.stop_if_saved, "trainer")
     else:
@@ -143,7 +147,7 @@ class _Listener:
 
     active: _Listener | None = None
 
-    def __init__(self, progress: Training, handler: Any) -> None:
+    def __init__(self, progress: StepReporter, handler: Any) -> None:
         self.progress, self.handler = progress, handler
         self._request: saving.SaveRequest | None = None
         self._trainer: Any = None
@@ -153,7 +157,7 @@ class _Listener:
 
     @classmethod
     def open(cls, handler: Any) -> _Listener | None:
-        if (progress := Training.open("transformers")) is None:
+        if (progress := StepReporter.open("transformers")) is None:
             return None
         cls.active = cls(progress, handler)
         return cls.active
@@ -216,10 +220,10 @@ def _end_training(args: Any, control: Any) -> None:
     control.should_save |= args.save_strategy == "steps"
 
 
-class _Call:
+class TrainerSession:
     """One training, from the outermost `train` on. `entered`: it has reached Trainer's own."""
 
-    def __init__(self, job: Job, trainer: Any, argument: object) -> None:
+    def __init__(self, job: RunContext, trainer: Any, argument: object) -> None:
         args = trainer.args
         self._job, self._trainer = job, trainer
         self._folder = os.path.abspath(args.output_dir)
@@ -239,8 +243,8 @@ class _Call:
             job, ranks, start, requested, lambda: of_trainer(trainer, self._folder)
         )
         self.entered = False
-        self._program = TrainerProgram(trainer, decision.own_save, ranks.rank)
-        self._training = training = Resumable(job, ranks, decision, self._program)
+        self._program = TrainerStateAdapter(trainer, decision.own_save, ranks.rank)
+        self._training = training = ResumeCoordinator(job, ranks, decision, self._program)
         self._snapshots, self.checker, self.workers = (
             training.snapshots,
             training.checker,
@@ -248,7 +252,7 @@ class _Call:
         )
         self._began = False
         self._resumed_at, self._skips = -1, True  # the step, if any are left to do
-        self._boundaries = Boundaries(trainer, self._program, self._snapshots, ranks.size)
+        self._boundaries = TrainerStepHook(trainer, self._program, self._snapshots, ranks.size)
         self._pending: dict[str, Any] = {}
         self._own = training.source is not None and job.settings.automatic
         source = training.source if self._own else training.snapshot

@@ -14,17 +14,17 @@ from typing import Any
 from ciuic_hook.adapters.common import loss as _loss
 from ciuic_hook.adapters.common.identity import of_loop
 from ciuic_hook.adapters.keep.passed_phases import PassedPhases
-from ciuic_hook.adapters.keep.state import LoopProgram
+from ciuic_hook.adapters.keep.state import LoopStateAdapter
 from ciuic_hook.resume.checking import FEATURE as _CHECKING
 from ciuic_hook.resume.checking import STEPS
-from ciuic_hook.resume.coordinator import Training as Resumable
-from ciuic_hook.resume.run_context import Job, in_framework
+from ciuic_hook.resume.coordinator import ResumeCoordinator
+from ciuic_hook.resume.run_context import RunContext, in_framework
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.runtime import saving
 from ciuic_hook.runtime.batches import FEATURE as _BATCHES
 from ciuic_hook.runtime.batches import Batches
 from ciuic_hook.runtime.numerics import watch
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt, outlives_run
 from ciuic_hook.shared.progress import Phase, default_store
 from ciuic_hook.shared.run_name import unique_name
@@ -41,23 +41,23 @@ _KEPT = 2
 class Loop:
     """Loads on creation. A checkpoint that cannot be written or loaded raises, as the program's own would."""
 
-    def __init__(self, job: Job, objects: Mapping[str, Any], folder: str, save_steps: int) -> None:
+    def __init__(self, job: RunContext, objects: Mapping[str, Any], folder: str, save_steps: int) -> None:
         dist = import_module("torch").distributed
         self._dist = dist if default_store() is not None else None
         rank, size = (dist.get_rank(), dist.get_world_size()) if self._dist else (0, 1)
         name = unique_name(os.environ["CIUIC_RUN_DIR"]) + (f"-{job.trainings + 1}" if job.trainings else "")
         folder = os.path.abspath(folder or os.path.join("ciuic-checkpoints", name))
         self._job, self._first, self._save_steps = job, rank == 0, save_steps
-        self._program = LoopProgram(objects, folder, rank)
+        self._program = LoopStateAdapter(objects, folder, rank)
         signature, ranks = (
             json.dumps([os.path.basename(sys.argv[0]), *sorted(objects)]),
             job.next_ranks(rank, size),
         )
         start = job.entry(Kind.STARTED, framework="loop", folder=folder, signature=signature)
         decision = choose(job, ranks, start, lambda: None, lambda: of_loop(objects, folder, size))
-        self._training = Resumable(job, ranks, decision, self._program)
+        self._training = ResumeCoordinator(job, ranks, decision, self._program)
         self._snapshots, self._checker = self._training.snapshots, self._training.checker
-        self._progress: Training | None = None
+        self._progress: StepReporter | None = None
         PassedPhases.active = None
         self.step, self._random, self._began = 0, dict[str, Any](), False
         attempt(_CHECKING, self._checker.before_load)
@@ -100,7 +100,7 @@ class Loop:
         yield from self._train(total)
 
     def _train(self, total: int) -> Iterator[int]:
-        progress = self._progress = attempt(_FEATURE, Training.open, "loop")
+        progress = self._progress = attempt(_FEATURE, StepReporter.open, "loop")
         request = attempt(saving.FEATURE, saving.SaveRequest.listen, progress.rank) if progress else None
         if progress is not None:
             attempt(_FEATURE, progress.begin, self.step, int(total))

@@ -16,7 +16,7 @@ from ciuic_hook.adapters.common.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.adapters.keep.variables import carried, script_frames, zipped
 from ciuic_hook.resume.record_files import load_own
 from ciuic_hook.resume.save_errors import next_multiple, pickle_error
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.runtime.batches import skip_engine_step
 from ciuic_hook.runtime.position import Position, follow, is_stateful
 from ciuic_hook.runtime.read_ahead import ReadAhead
@@ -31,7 +31,7 @@ _SHARED = "shared.pt"
 _PHASES = "steps()"  # no object can have this name
 
 
-class LoopProgram(Program):
+class LoopStateAdapter(StateAdapter):
     """A checkpoint is a folder with files for each rank, and for what DDP keeps equal on all."""
 
     def __init__(self, objects: Mapping[str, Any], folder: str, rank: int) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from ciuic_hook.adapters.common.state import by_class, overridden, persistent_buffers
 from ciuic_hook.adapters.common.weights import SUPPLEMENT, TrainedWeights
 from ciuic_hook.resume.save_errors import next_multiple, pickle_error
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.runtime.position import Position, follow, is_stateful, order_of, set_order
 from ciuic_hook.shared.snapshots.arena import Tensor
 from ciuic_hook.shared.snapshots.capture import Files
@@ -38,7 +38,7 @@ def add_supplement(checkpoint: dict[str, Any], weights: TrainedWeights) -> None:
         checkpoint[SUPPLEMENT] = supplement
 
 
-class LightningProgram(Program):
+class LightningStateAdapter(StateAdapter):
     """One call of `fit`."""
 
     trains = False

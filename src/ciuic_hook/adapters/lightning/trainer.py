@@ -19,18 +19,18 @@ from ciuic_hook.adapters.common.identity import is_search, of_lightning
 from ciuic_hook.adapters.common.trackers import continue_lightning, keep_rows
 from ciuic_hook.adapters.common.weights import SUPPLEMENT
 from ciuic_hook.adapters.lightning.searches import keep_rates, pending_resume, record_search
-from ciuic_hook.adapters.lightning.state import PREFIX, LightningProgram, add_supplement, checkpoint_path
+from ciuic_hook.adapters.lightning.state import PREFIX, LightningStateAdapter, add_supplement, checkpoint_path
 from ciuic_hook.resume.checking import FEATURE as _CHECKING
 from ciuic_hook.resume.checking import STEPS
 from ciuic_hook.resume.claiming import SEARCH
-from ciuic_hook.resume.coordinator import Training as Resumable
-from ciuic_hook.resume.run_context import Job, current_job, in_framework
+from ciuic_hook.resume.coordinator import ResumeCoordinator
+from ciuic_hook.resume.run_context import RunContext, current_context, in_framework
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.runtime import saving
 from ciuic_hook.runtime.batches import FEATURE as _BATCHES
 from ciuic_hook.runtime.numerics import Ending, watch
-from ciuic_hook.runtime.patching import _wrap_all
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.patching import wrap_all
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.progress import Phase
 from ciuic_hook.shared.saves.ledger import Kind
@@ -68,7 +68,7 @@ class _Listener:
 
     active: _Listener | None = None
 
-    def __init__(self, progress: Training, trainer: Any) -> None:
+    def __init__(self, progress: StepReporter, trainer: Any) -> None:
         self.progress, self.trainer, self.step = progress, trainer, 0
         self.request: saving.SaveRequest | None = None
         self.leaving = self.searching = self._has_stepped = False
@@ -76,7 +76,7 @@ class _Listener:
 
     @classmethod
     def open(cls, trainer: Any) -> _Listener | None:
-        if (progress := Training.open("lightning")) is None:
+        if (progress := StepReporter.open("lightning")) is None:
             return None
         listener = cls.active = cls(progress, trainer)
         watch.paused = lambda: any(type(item).__name__ == "_LRCallback" for item in trainer.callbacks)
@@ -156,7 +156,7 @@ class _Fit:
     """The resume and the snapshots of one call of `fit`. `checkpoint`: the one that we give it."""
 
     def __init__(
-        self, trainer: Any, training: Resumable, program: LightningProgram, *, automatic: bool
+        self, trainer: Any, training: ResumeCoordinator, program: LightningStateAdapter, *, automatic: bool
     ) -> None:
         self.training, self.program, self.snapshots = training, program, training.snapshots
         self.checkpoint = training.source.path if training.source and automatic else ""
@@ -263,7 +263,7 @@ def _run_loop(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: 
     if (fit := _fits.get(id(loop.trainer))) is not None:
         attempt(_RESUMING, fit.training.loaded, loop.trainer.global_step)
         attempt(_RESUMING, fit.reopen_batch, loop)
-        attempt("log resume", continue_lightning, loop.trainer, current_job())
+        attempt("log resume", continue_lightning, loop.trainer, current_context())
     result = original(loop, *args, **kwargs)
     if fit is not None:
         attempt(_RESUMING, partial(fit.begin, trains=False))
@@ -414,13 +414,13 @@ def _search(original: Callable[..., Any], finder: Any, /, trainer: Any, *args: A
 @cache
 def instrument(module: Any) -> None:
     """`module` defines the Trainer. Unlike `fit`, `_run` runs in the ranks that a strategy spawns."""
-    _wrap_all(module.Trainer, {"_run": _run, "save_checkpoint": _save_checkpoint})
+    wrap_all(module.Trainer, {"_run": _run, "save_checkpoint": _save_checkpoint})
     calls = sys.modules.get(f"{module.__package__}.call")
     caller = calls if hasattr(calls, "_call_callback_hooks") else module.Trainer
-    _wrap_all(caller, {"_call_callback_hooks": _call_hooks})
+    wrap_all(caller, {"_call_callback_hooks": _call_hooks})
     connectors = vars(sys.modules[f"{module.__package__}.connectors.checkpoint_connector"])
     connector = connectors.get("_CheckpointConnector") or connectors["CheckpointConnector"]
-    _wrap_all(
+    wrap_all(
         connector,
         {
             "_restore_modules_and_callbacks": _restore,
@@ -430,30 +430,30 @@ def instrument(module: Any) -> None:
         },
     )
     fit_loop = vars(module).get("_FitLoop") or module.FitLoop
-    _wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
+    wrap_all(fit_loop, {"run": _run_loop, "on_run_start": _begin_training, "on_advance_end": _end_epoch})
     fit_loop.done = property(partial(_is_done, fit_loop.done.fget))
     if hasattr(fit_loop, "setup_data"):
-        _wrap_all(fit_loop, {"setup_data": _set_up_data})
+        wrap_all(fit_loop, {"setup_data": _set_up_data})
     if hasattr(evaluation := vars(module).get("_EvaluationLoop"), "increment_progress_to_evaluation_end"):
-        _wrap_all(evaluation, {"increment_progress_to_evaluation_end": _skip_validation})
+        wrap_all(evaluation, {"increment_progress_to_evaluation_end": _skip_validation})
     callbacks = sys.modules[module.__package__.replace(".trainer", ".callbacks")]
     if hasattr(callbacks, "LearningRateFinder"):
-        _wrap_all(
+        wrap_all(
             callbacks, {"LearningRateFinder.lr_find": _search, "BatchSizeFinder.scale_batch_size": _search}
         )
-    _wrap_all(module, {"pl.loggers.csv_logs.ExperimentWriter.__init__": keep_rows})
+    wrap_all(module, {"pl.loggers.csv_logs.ExperimentWriter.__init__": keep_rows})
     results = sys.modules[f"{module.__package__}.connectors.logger_connector.result"]
-    _wrap_all(results, {"_ResultMetric.__init__": _new_metric})
+    wrap_all(results, {"_ResultMetric.__init__": _new_metric})
     loops = sys.modules.get(module.__package__.replace(".trainer", ".loops.training_epoch_loop"))
     if loops is not None:
         arounds = {"on_run_start": _begin_epoch, "advance": _run_batch, "on_advance_end": _end_batch}
-        _wrap_all(loops._TrainingEpochLoop, arounds)  # noqa: SLF001
+        wrap_all(loops._TrainingEpochLoop, arounds)  # noqa: SLF001
 
 
 def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     if trainer.state.fn != "fit":
         return original(trainer, *args, **kwargs)
-    listener, job = attempt(_FEATURE, _Listener.open, trainer), attempt("resuming", current_job)
+    listener, job = attempt(_FEATURE, _Listener.open, trainer), attempt("resuming", current_context)
     try:
         with in_framework(job) if job else contextlib.nullcontext():
             result = original(trainer, *args, **kwargs)
@@ -471,7 +471,7 @@ def _run(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
     return result
 
 
-def _finished(training: Resumable, trainer: Any) -> None:
+def _finished(training: ResumeCoordinator, trainer: Any) -> None:
     """A finished training logs nothing when it is repeated, and the program may read its metrics."""
     torch, result = sys.modules["torch"], {}
     for kind in ("callback_metrics", "logged_metrics"):
@@ -518,7 +518,7 @@ def _call_savers(trainer: Any, event: str, /, *args: Any, **kwargs: Any) -> None
 def _restore(original: Callable[..., None], connector: Any, /, *args: Any, **kwargs: Any) -> None:
     """Unlike `fit`, this runs when the ranks are connected and the checkpoint folder is known."""
     bound, training = inspect.signature(original).bind(connector, *args, **kwargs), None
-    if connector.trainer.state.fn == "fit" and (job := attempt("resuming", current_job)) is not None:
+    if connector.trainer.state.fn == "fit" and (job := attempt("resuming", current_context)) is not None:
         training = attempt(_RESUMING, _choose, job, connector.trainer, bound)
         if training is None:
             attempt("checking the resume", job.stop_if_saved, "lightning")
@@ -563,7 +563,7 @@ def _dump(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs:
     return checkpoint
 
 
-def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
+def _choose(job: RunContext, trainer: Any, bound: inspect.BoundArguments) -> ResumeCoordinator:
     callbacks, named = trainer.checkpoint_callbacks, bound.arguments.get("checkpoint_path")
     folder = next((item.dirpath for item in callbacks if getattr(item, "dirpath", None)), None)
     weights_only = callbacks and all(getattr(item, "save_weights_only", False) for item in callbacks)
@@ -581,7 +581,7 @@ def _choose(job: Job, trainer: Any, bound: inspect.BoundArguments) -> Resumable:
     decision = choose(
         job, ranks, start, lambda: str(named or ""), lambda: of_lightning(trainer, start.folder)
     )
-    training = Resumable(job, ranks, decision, program := LightningProgram(trainer))
+    training = ResumeCoordinator(job, ranks, decision, program := LightningStateAdapter(trainer))
     fit = _fits[id(trainer)] = _Fit(trainer, training, program, automatic=job.settings.automatic)
     if fit.checkpoint:
         if training.checker.adds_parts:  # the check then compares all weights
@@ -606,7 +606,7 @@ def _save_checkpoint(
         attempt(_FEATURE, listener.progress.enter, Phase.SAVE)
     if training is not None:
         attempt("preparing Lightning's saves", training.saves.before_save, path, _key(trainer, path))
-    elif trainer.is_global_zero and (job := attempt("resuming", current_job)):
+    elif trainer.is_global_zero and (job := attempt("resuming", current_context)):
         attempt("preparing Lightning's saves", job.protection.detach, path)
     result = original(trainer, filepath, *args, **kwargs)  # ends with a barrier
     if fit is not None and training is not None:

@@ -52,15 +52,15 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if not _observes() or (this_process.is_child() and not (steps.trained or this_process.current())):
         return original(*args, **kwargs)
     path = attempt(FEATURE, _folder, args, kwargs)
-    bare = bool(attempt(FEATURE, _only_weights, args[0] if args else kwargs.get("state_dict")))
+    bare = bool(attempt(FEATURE, only_weights, args[0] if args else kwargs.get("state_dict")))
     call = Call(DCP, path, steps.step, weights_only=bare) if path else None
     return program_saves.save(call, partial(original, *args, **kwargs), _succeeded)
 
 
-def _only_weights(state: Any) -> bool:
+def only_weights(state: Any) -> bool:
     """False for any other stateful object, which may hold an optimizer."""
     if isinstance(state, Mapping):
-        return all(not _OPTIMIZER.search(str(key)) and _only_weights(item) for key, item in state.items())
+        return all(not _OPTIMIZER.search(str(key)) and only_weights(item) for key, item in state.items())
     return isinstance(state, sys.modules["torch"].nn.Module) or not hasattr(state, "state_dict")
 
 

@@ -45,10 +45,10 @@ def _join(rank: int | None, world_size: int | None) -> None:
 
 
 def _prepare_recorder() -> None:
-    from ciuic_hook.shared.measuring.flight_recorder import _switch_on
+    from ciuic_hook.shared.measuring.flight_recorder import switch_on
 
     if (rank := this_process.current()) is not None:
-        _switch_on(rank.record.page, sys.modules["torch"].__version__)
+        switch_on(rank.record.page, sys.modules["torch"].__version__)
 
 
 def _offer_recorder(c10d: Any) -> None:

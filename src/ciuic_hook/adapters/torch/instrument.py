@@ -17,12 +17,12 @@ from ciuic_hook.adapters.common.steps import Steps, steps
 from ciuic_hook.adapters.keep.passed_phases import PassedPhases
 from ciuic_hook.adapters.torch import phases, profiles
 from ciuic_hook.resume.overwriting import _FEATURE as _GUARDING
-from ciuic_hook.resume.overwriting import _Guard
-from ciuic_hook.resume.run_context import Job, current_job
+from ciuic_hook.resume.overwriting import Guard
+from ciuic_hook.resume.run_context import RunContext, current_context
 from ciuic_hook.runtime import activity, batches, workers
-from ciuic_hook.runtime.numerics import Watch, watch
-from ciuic_hook.runtime.patching import _wrap_all, is_compiling, wrap
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.numerics import NanMonitor, watch
+from ciuic_hook.runtime.patching import is_compiling, wrap, wrap_all
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.imports import after_import
 from ciuic_hook.shared.log import attempt, guarded, note, outlives_run
 from ciuic_hook.shared.measuring.stopwatch import FEATURE as _TIMING
@@ -34,7 +34,7 @@ from ciuic_hook.this_process import at_each_start, before_use, current
 
 _TARGETS = ("f", "filename", "checkpoint_id")
 inside: set[str] = set()  # the wrapped calls that have not returned
-_guard: _Guard | None = None
+_guard: Guard | None = None
 
 
 @cache
@@ -57,9 +57,9 @@ def instrument(torch: Any) -> None:
         "autograd.profiler.emit_nvtx.__enter__": profiles.start,
         "save": partial(_save, True, "save"),
     }
-    job = attempt(_GUARDING, current_job)
+    job = attempt(_GUARDING, current_context)
     guards = _guard is not None and (_guard.protects or job.settings.pattern)  # or will, after a warm restart
-    _wrap_all(torch, {**arounds, "load": _load} if guards else arounds)
+    wrap_all(torch, {**arounds, "load": _load} if guards else arounds)
     # Also under the names by which they are pickled.
     torch.nn.utils.clip_grad.clip_grad_norm_ = torch.nn.utils.clip_grad_norm_
     torch.serialization.save, torch.serialization.load = torch.save, torch.load
@@ -73,18 +73,18 @@ def instrument(torch: Any) -> None:
 def _join_job() -> None:
     global _guard  # noqa: PLW0603
     _guard = None
-    if (job := current_job()) is None:
+    if (job := current_context()) is None:
         return
     settings, restart = job.settings, newest(job.entries(), Kind.RESTART)
     chooses = not (settings.automatic or settings.pattern or job.at == (1, 1))
     watch.stops, watch.resumed = settings.stop_on_nan, chooses or bool(restart and restart.path)
     watch.trials_may_diverge = os.path.exists(os.path.join(job.mailbox, MAY_DIVERGE))
     watch.training = partial(_current_training, job)
-    _guard = _Guard(job)
+    _guard = Guard(job)
 
 
-def _current_training(job: Job) -> str:
-    running = job.depth or (Training.holder is not None and Training.holder.framework == "loop")
+def _current_training(job: RunContext) -> str:
+    running = job.depth or (StepReporter.holder is not None and StepReporter.holder.framework == "loop")
     return job.starts[-1].training if running and job.starts else ""
 
 
@@ -96,7 +96,7 @@ def instrument_saver(module: Any) -> None:
 
 
 def instrument_scaler(module: Any) -> None:
-    _wrap_all(module.ShardedGradScaler, {"scale": _scale, "update": _update_scale})
+    wrap_all(module.ShardedGradScaler, {"scale": _scale, "update": _update_scale})
 
 
 def _construct_optimizer(original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -230,6 +230,6 @@ def _at_exit() -> None:
 def _after_fork() -> None:
     """A child cannot use its parent's device, and trains only with optimizers that it steps itself."""
     kept = watch.stops, watch.trials_may_diverge, watch.resumed, watch.training
-    Watch.__init__(watch)
+    NanMonitor.__init__(watch)
     Steps.__init__(steps)
     watch.stops, watch.trials_may_diverge, watch.resumed, watch.training = kept

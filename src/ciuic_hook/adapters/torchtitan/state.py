@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ciuic_hook.resume.state_adapter import Program
+from ciuic_hook.resume.state_adapter import StateAdapter
 from ciuic_hook.shared.snapshots.capture import Files
 from ciuic_hook.shared.snapshots.client import coded_reason
 from ciuic_hook.shared.training.global_generators import random_state
@@ -14,7 +14,7 @@ from ciuic_hook.snapshots.dcp_files import DcpState
 from ciuic_hook.verification.optimizers import Optimizers
 
 
-class TorchtitanProgram(Program):
+class TorchtitanStateAdapter(StateAdapter):
     """A snapshot is one of its ordinary checkpoints."""
 
     uses_dcp = True

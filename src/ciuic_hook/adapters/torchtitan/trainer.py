@@ -12,15 +12,15 @@ from typing import Any
 
 from ciuic_hook.adapters.common import program_saves, settings
 from ciuic_hook.adapters.common.identity import of_torchtitan
-from ciuic_hook.adapters.torchtitan.state import TorchtitanProgram
+from ciuic_hook.adapters.torchtitan.state import TorchtitanStateAdapter
 from ciuic_hook.resume.checking import FEATURE as _CHECKING
 from ciuic_hook.resume.checking import STEPS
-from ciuic_hook.resume.coordinator import Training as Resumable
-from ciuic_hook.resume.run_context import Job, current_job, in_framework
+from ciuic_hook.resume.coordinator import ResumeCoordinator
+from ciuic_hook.resume.run_context import RunContext, current_context, in_framework
 from ciuic_hook.resume.selection import choose
 from ciuic_hook.runtime.numerics import watch
 from ciuic_hook.runtime.patching import wrap
-from ciuic_hook.runtime.step_reporter import Training
+from ciuic_hook.runtime.step_reporter import StepReporter
 from ciuic_hook.shared.log import attempt
 from ciuic_hook.shared.progress import Phase
 from ciuic_hook.shared.saves.ledger import Kind, of_kind
@@ -40,8 +40,12 @@ def instrument(module: Any) -> None:
 
 
 def _train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    job = attempt(_RESUMING, current_job)
-    call = job and attempt(_RESUMING, _is_supported, trainer) and attempt(_RESUMING, _Call, job, trainer)
+    job = attempt(_RESUMING, current_context)
+    call = (
+        job
+        and attempt(_RESUMING, _is_supported, trainer)
+        and attempt(_RESUMING, TorchtitanSession, job, trainer)
+    )
     with call.running() if call else contextlib.nullcontext():
         return original(trainer, *args, **kwargs)
 
@@ -54,12 +58,12 @@ def _is_supported(trainer: Any) -> bool:
     return not (manager.load_only or "://" in manager.folder)  # type: ignore[union-attr]
 
 
-class _Call:
+class TorchtitanSession:
     """One training. torchtitan loads and saves with its own code; only the choice of the checkpoint is ours."""
 
-    def __init__(self, job: Job, trainer: Any) -> None:
+    def __init__(self, job: RunContext, trainer: Any) -> None:
         self._job, self._trainer, self._engine = job, trainer, trainer.engine
-        self._manager, self._program = trainer.engine.checkpointer, TorchtitanProgram(trainer)
+        self._manager, self._program = trainer.engine.checkpointer, TorchtitanStateAdapter(trainer)
         folder, (rank, size) = self._program.folder, program_saves.place()
         self._first, ranks = rank == 0, job.next_ranks(rank, size)
         decision = choose(
@@ -69,9 +73,9 @@ class _Call:
             lambda: self._program.path(step) if (step := self._own_choice()) > 0 else None,
             lambda: of_torchtitan(trainer, folder, size),
         )
-        self._training = Resumable(job, ranks, decision, self._program)
+        self._training = ResumeCoordinator(job, ranks, decision, self._program)
         self._snapshots, self._checker = self._training.snapshots, self._training.checker
-        self._progress: Training | None = None
+        self._progress: StepReporter | None = None
         self._start, self._recorded = 0, threading.Event()
         self._recorded.set()
 
@@ -138,7 +142,7 @@ class _Call:
         if random := self._checker.private.get("random"):
             attempt(_RESUMING, set_random_state, random)
         attempt(_RESUMING, self._training.began, step)
-        if progress := attempt(_FEATURE, Training.open, _NAME):
+        if progress := attempt(_FEATURE, StepReporter.open, _NAME):
             self._progress = progress
             attempt(_FEATURE, progress.begin, step, self._trainer.config.training.steps)
         return result

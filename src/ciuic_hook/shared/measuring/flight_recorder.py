@@ -68,7 +68,7 @@ def recorded() -> bytes:
     return b"" if empty else json.dumps(merged, separators=(",", ":")).encode()
 
 
-def _switch_on(page: str, version: str) -> None:
+def switch_on(page: str, version: str) -> None:
     """Before the first process group. torch aborts if it cannot make NCCL's pipe, so only a rank may name its place."""
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
     size = next(filter(None, map(os.environ.get, _SIZES)), "256")

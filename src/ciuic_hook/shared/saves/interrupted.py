@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ciuic_hook.shared.saves.ledger import Entry, Kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry
 from ciuic_hook.shared.saves.protection import stamps
 
 EDITED = "edited"  # in the source of a save: callbacks have changed its files
 INTERRUPTED = "interrupted"  # the same: they have not returned
 
 
-def complete_saves(entries: list[Entry]) -> list[Entry]:
+def complete_saves(entries: list[LedgerEntry]) -> list[LedgerEntry]:
     """The missing SAVED entries of those that count: callbacks have changed neither them nor an earlier one."""
     saves = [item for item in entries if item.kind in {Kind.SAVING, Kind.SAVED}]
     edited = {item.training for item in saves if item.source.get(EDITED)}

@@ -77,7 +77,7 @@ class Kind(str, Enum):
 
 
 @dataclass(frozen=True)
-class Entry:
+class LedgerEntry:
     """`files` maps paths relative to `folder` to size and modification time (ns). `step` None: unknown."""
 
     kind: Kind
@@ -140,13 +140,13 @@ def entry_path(directory: str, name: str) -> str:
     return os.path.join(directory, name + _SUFFIX)
 
 
-def write_entry(directory: str, entry: Entry) -> None:
+def write_entry(directory: str, entry: LedgerEntry) -> None:
     replace_file(entry_path(directory, entry.name), json.dumps(asdict(entry)).encode())
 
 
-def entry_from(value: dict[str, Any]) -> Entry:
-    known = {item.name: value[item.name] for item in fields(Entry) if item.name in value}
-    return Entry(**{**known, "kind": Kind(value["kind"])})
+def entry_from(value: dict[str, Any]) -> LedgerEntry:
+    known = {item.name: value[item.name] for item in fields(LedgerEntry) if item.name in value}
+    return LedgerEntry(**{**known, "kind": Kind(value["kind"])})
 
 
 def entry_names(directory: str) -> set[str]:
@@ -156,16 +156,16 @@ def entry_names(directory: str) -> set[str]:
         return set()
 
 
-class IndexedEntries(list[Entry]):
+class IndexedEntries(list[LedgerEntry]):
     """Entries that `of_kind` and `newest` need not search. Never change it."""
 
-    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+    def __init__(self, entries: Iterable[LedgerEntry] = ()) -> None:
         super().__init__(entries)
-        self.released: list[Entry] = []  # left out, but still in the directory
-        self._kinds: dict[Kind, list[Entry]] = {}
-        self._trainings: dict[Kind, dict[str, list[Entry]]] = {}
+        self.released: list[LedgerEntry] = []  # left out, but still in the directory
+        self._kinds: dict[Kind, list[LedgerEntry]] = {}
+        self._trainings: dict[Kind, dict[str, list[LedgerEntry]]] = {}
 
-    def select(self, kind: Kind, training: str | None) -> list[Entry]:
+    def select(self, kind: Kind, training: str | None) -> list[LedgerEntry]:
         if kind not in self._kinds:
             self._kinds[kind] = [item for item in self if item.kind is kind]
         if training is None:
@@ -175,11 +175,11 @@ class IndexedEntries(list[Entry]):
         return self._trainings[kind].get(training, [])
 
 
-def indexed(entries: Iterable[Entry]) -> IndexedEntries:
+def indexed(entries: Iterable[LedgerEntry]) -> IndexedEntries:
     return entries if isinstance(entries, IndexedEntries) else IndexedEntries(entries)
 
 
-def by_training(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
+def by_training(entries: Iterable[LedgerEntry]) -> dict[str, list[LedgerEntry]]:
     found = defaultdict(list)
     for item in entries:
         found[item.training].append(item)
@@ -203,15 +203,15 @@ class EntryReader:
 
     def __init__(self, directory: str, opener: Callable[[str, int], int] | None = None) -> None:
         self._directory, self._opener = directory, opener
-        self._state: tuple[dict[str, Entry | None], list[Entry]] = ({}, IndexedEntries())
+        self._state: tuple[dict[str, LedgerEntry | None], list[LedgerEntry]] = ({}, IndexedEntries())
         self._version: tuple[int, ...] = ()
         self._changed_at = self._listed_at = 0.0
 
-    def read(self) -> list[Entry]:
+    def read(self) -> list[LedgerEntry]:
         """All entries, the oldest first. Those of a later version, and released saves, are skipped."""
         return list(self.shared())
 
-    def shared(self) -> list[Entry]:
+    def shared(self) -> list[LedgerEntry]:
         """As `read`, but indexed, and the same object until the entries change. The caller must not change it."""
         names, (known, entries) = entry_names(self._directory), self._state
         if names != known.keys():
@@ -221,7 +221,7 @@ class EntryReader:
             self._state = (known, entries)
         return entries
 
-    def _poll(self) -> list[Entry]:
+    def _poll(self) -> list[LedgerEntry]:
         """As `shared`, without listing a large directory whose times show no change."""
         known, entries = self._state
         if len(known) <= _FEW:
@@ -233,7 +233,7 @@ class EntryReader:
             entries, self._listed_at = self.shared(), now
         return entries
 
-    def _read(self, name: str) -> Entry | None:
+    def _read(self, name: str) -> LedgerEntry | None:
         skipped = contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError)
         with skipped, open(entry_path(self._directory, name), "rb", opener=self._opener) as file:
             return entry_from(json.load(file))
@@ -257,15 +257,15 @@ def is_resumed(framework: str) -> bool:
     return bool(framework) and framework not in OBSERVED
 
 
-def of_kind(entries: Iterable[Entry], kind: Kind, training: str | None = None) -> list[Entry]:
+def of_kind(entries: Iterable[LedgerEntry], kind: Kind, training: str | None = None) -> list[LedgerEntry]:
     return list(indexed(entries).select(kind, training))
 
 
-def newest(entries: Iterable[Entry], kind: Kind, training: str | None = None) -> Entry | None:
+def newest(entries: Iterable[LedgerEntry], kind: Kind, training: str | None = None) -> LedgerEntry | None:
     return next(reversed(indexed(entries).select(kind, training)), None)
 
 
-def described_program(entries: Iterable[Entry]) -> Found | None:
+def described_program(entries: Iterable[LedgerEntry]) -> Found | None:
     """The newest description. A known program's comes first, and of one start the more exact."""
     known = [
         (item.at, Found(**{name: item.source[name] for name in Found._fields if name in item.source}))
@@ -275,14 +275,14 @@ def described_program(entries: Iterable[Entry]) -> Found | None:
     return known[0][1]._replace(arguments=tuple(known[0][1].arguments)) if known else None
 
 
-def doubt_entry(save: Entry, *, resumable: bool = False) -> Entry:
+def doubt_entry(save: LedgerEntry, *, resumable: bool = False) -> LedgerEntry:
     """The entry that keeps a checkpoint from being trusted. It sorts before the checkpoint's own."""
     return replace(
         save, kind=Kind.DOUBTED, save=save.name, files={}, access={}, source={"resumable": resumable}
     )
 
 
-def avoided_saves(entries: list[Entry]) -> set[str]:
+def avoided_saves(entries: list[LedgerEntry]) -> set[str]:
     """The checkpoints that a restart passes over for NaN.
 
     A training that went on despite NaN continues from them, unless it has ended as the run's last.
@@ -302,38 +302,41 @@ def avoided_saves(entries: list[Entry]) -> set[str]:
     }
 
 
-def _last_training(entries: list[Entry]) -> str:
+def _last_training(entries: list[LedgerEntry]) -> str:
     """Their names sort by their first start."""
     return max((it.training for it in of_kind(entries, Kind.STARTED) if is_resumed(it.framework)), default="")
 
 
-def trusted_saves(entries: list[Entry], training: str | None = None) -> list[Entry]:
+def trusted_saves(entries: list[LedgerEntry], training: str | None = None) -> list[LedgerEntry]:
     """The checkpoints with no sign of NaN, the oldest first."""
     doubted = {item.save for item in of_kind(entries, Kind.DOUBTED, training)}
     return [item for item in of_kind(entries, Kind.SAVED, training) if item.name not in doubted]
 
 
-def newest_jumps(entries: list[Entry]) -> list[Entry]:
+def newest_jumps(entries: list[LedgerEntry]) -> list[LedgerEntry]:
     """The newest JUMPED of each training."""
     return list({item.training: item for item in of_kind(entries, Kind.JUMPED)}.values())
 
 
-def end_entry(entries: list[Entry], training: str) -> Entry | None:
+def end_entry(entries: list[LedgerEntry], training: str) -> LedgerEntry | None:
     """Its FINISHED entry, unless it has to train again: its checkpoint was removed, or it diverged as the last."""
     end, release = newest(entries, Kind.FINISHED, training), newest(entries, Kind.RELEASED, training)
     diverged = end and end.reason == DIVERGED and training == _last_training(entries)
     return None if diverged or (end and release and end.name < release.name) else end
 
 
-def written_folders(entries: list[Entry], training: str) -> set[str]:
+def written_folders(entries: list[LedgerEntry], training: str) -> set[str]:
     """Where it has written."""
     kinds = (Kind.STARTED, Kind.SAVING, Kind.SAVED, Kind.INHERITED)
     return {item.folder for kind in kinds for item in of_kind(entries, kind, training) if item.folder}
 
 
 def resume_point(
-    entries: list[Entry], saves: list[Entry], rules: Rules, usable: Callable[[Entry, Tier], bool]
-) -> tuple[Entry | None, Entry | None]:
+    entries: list[LedgerEntry],
+    saves: list[LedgerEntry],
+    rules: Rules,
+    usable: Callable[[LedgerEntry, Tier], bool],
+) -> tuple[LedgerEntry | None, LedgerEntry | None]:
     """Of `saves`: the one to resume from, and the newest that `rules` allow, which may be lost."""
     doubted = avoided_saves(entries)
     listed = [
@@ -346,7 +349,7 @@ def resume_point(
     return found, saves[wanted.step] if wanted else None
 
 
-def unfinished(entries: list[Entry]) -> list[Entry]:
+def unfinished(entries: list[LedgerEntry]) -> list[LedgerEntry]:
     """The saves that were interrupted.
 
     Several unconfirmed saves in a row mean that the hook cannot see this program's saves end.
@@ -358,12 +361,12 @@ def unfinished(entries: list[Entry]) -> list[Entry]:
     return [item for item in begun if counts[item.training, item.at] == 1 and item.path not in whole]
 
 
-def unconfirmed_saves(entries: list[Entry]) -> list[Entry]:
+def unconfirmed_saves(entries: list[LedgerEntry]) -> list[LedgerEntry]:
     saved = {item.training: item.name for item in of_kind(entries, Kind.SAVED)}
     return [item for item in of_kind(entries, Kind.SAVING) if item.name > saved.get(item.training, "")]
 
 
-def outdated(entries: list[Entry]) -> list[Entry]:
+def outdated(entries: list[LedgerEntry]) -> list[LedgerEntry]:
     """Entries that nothing needs any more."""
     saves = of_kind(entries, Kind.SAVED)
     needed = {

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
 from ciuic_hook.shared.saves.access import is_exposed, make_folders, make_private, tighten
-from ciuic_hook.shared.saves.ledger import PATTERN, Entry
+from ciuic_hook.shared.saves.ledger import PATTERN, LedgerEntry
 from ciuic_hook.shared.saves.records import ENTRIES, RECORDS, stores
 from ciuic_hook.shared.saves.space import free_space
 
@@ -49,7 +49,7 @@ def stamp(path: str) -> list[int] | None:
 
 
 def stamps(folder: str, paths: Iterable[str]) -> dict[str, list[int]]:
-    """`Entry.files` for these files and directories."""
+    """`LedgerEntry.files` for these files and directories."""
     found = ((file, stamp(file)) for path in paths for file in files_under(path))
     return {os.path.relpath(file, folder): value for file, value in found if value is not None}
 
@@ -60,7 +60,7 @@ def last_change(path: str) -> list[int]:
     return max(found, key=lambda value: value[::-1], default=[])
 
 
-def damaged(save: Entry, folder: str | None = None, *, exact: bool = True) -> list[str]:
+def damaged(save: LedgerEntry, folder: str | None = None, *, exact: bool = True) -> list[str]:
     """The files of the checkpoint that are missing or changed. Without `exact`, only sizes count."""
     compared = 2 if exact else 1
     return [
@@ -122,28 +122,28 @@ class Protection:
     def __init__(self, run_directory: str, at: tuple[int, int] = (0, 0)) -> None:
         self.at = at  # the generation that is being started
         self._run = run_directory
-        self._last: Entry | None = None
+        self._last: LedgerEntry | None = None
         self._unlinked: dict[str, str] = {}  # by `detach`: each file, and our link to it
         self._needed = 0  # by the next save: the size of the largest one so far
 
-    def find(self, save: Entry) -> str:
+    def find(self, save: LedgerEntry) -> str:
         """The directory with an undamaged kept instance of the checkpoint, "" if there is none."""
         places = (
             os.path.join(store, "kept", save.training, save.name) for store in self._stores(save.folder)
         )
         return next((at for at in places if os.path.isdir(at) and not damaged(save, at, exact=False)), "")
 
-    def _intact(self, save: Entry) -> str:
+    def _intact(self, save: LedgerEntry) -> str:
         """As `find`, but not a link that was written through."""
         place = self.find(save)
         return place if place and not damaged(save, place) else ""
 
-    def kept_path(self, save: Entry) -> str:
+    def kept_path(self, save: LedgerEntry) -> str:
         """The counterpart of `save.path` in the kept instance, "" if there is none."""
         place = self.find(save)
         return place and os.path.normpath(os.path.join(place, os.path.relpath(save.path, save.folder)))
 
-    def keep(self, save: Entry, *, link: bool, source: str = "") -> None:
+    def keep(self, save: LedgerEntry, *, link: bool, source: str = "") -> None:
         """Keep the checkpoint, as hard links or as a copy. `source`: another folder that has its files.
 
         Raises:
@@ -167,7 +167,7 @@ class Protection:
                 return
         raise error
 
-    def check_room(self, save: Entry) -> None:
+    def check_room(self, save: LedgerEntry) -> None:
         """Before `keep`. A link costs room once the program deletes the original, and then there is no time to react.
 
         Raises:
@@ -180,7 +180,7 @@ class Protection:
         if free + sum(_held(place, shared=False) for place in self._kept_at(save.folder)) < wanted:
             raise OSError(f"{free} bytes are free, too few for a copy of {save.path} and another save")
 
-    def give_way(self, save: Entry, but: Collection[str] = ()) -> None:
+    def give_way(self, save: LedgerEntry, but: Collection[str] = ()) -> None:
         """Release kept checkpoints, the newest first, until a save like this fits even if their originals are deleted."""
         self._last, self._needed = save, (needed := max(self._needed, size_of(save)))
         if needed < SMALL or not os.path.isdir(save.folder):
@@ -225,7 +225,7 @@ class Protection:
             with contextlib.suppress(OSError):  # as expected, it exists
                 os.link(link, file)
 
-    def keep_earlier(self, save: Entry) -> None:
+    def keep_earlier(self, save: LedgerEntry) -> None:
         """Link the checkpoints beside it to its kept instance, for a script that may clear its folder."""
         if not (place := self.find(save)):
             return
@@ -241,7 +241,7 @@ class Protection:
         found = (at for store in self._usable(folder) for at in glob.glob(f"{glob.escape(store)}/kept/*/a*"))
         return sorted(found, key=os.path.basename, reverse=True)
 
-    def separate(self, save: Entry) -> None:
+    def separate(self, save: LedgerEntry) -> None:
         """Replace the kept hard links by copies, which survive overwriting in place."""
         place = self.find(save)
         for name in save.files if place else ():
@@ -249,7 +249,7 @@ class Protection:
             if os.stat(path).st_nlink > 1:
                 _duplicate(path, path, link=False, reserve=size_of(save))
 
-    def restore(self, save: Entry, *, link: bool, set_aside: bool = True) -> bool:
+    def restore(self, save: LedgerEntry, *, link: bool, set_aside: bool = True) -> bool:
         """Put back what is damaged; whether the checkpoint is whole now. Replaced files are set aside."""
         names = damaged(save)
         place = self._intact(save) if names else ""
@@ -325,7 +325,7 @@ class Protection:
                 yield store
 
     @staticmethod
-    def _keep_in(parent: str, save: Entry, *, link: bool) -> None:
+    def _keep_in(parent: str, save: LedgerEntry, *, link: bool) -> None:
         os.makedirs(parent, exist_ok=True)
         partial = tempfile.mkdtemp(prefix="partial-", dir=parent)
         try:
@@ -340,7 +340,7 @@ class Protection:
             shutil.rmtree(partial, ignore_errors=True)
 
 
-def is_stand_in(save: Entry) -> bool:
+def is_stand_in(save: LedgerEntry) -> bool:
     """Whether ciuic has written it for a pause or a restart, under a name that the program does not rotate."""
     name = os.path.basename(save.path)
     return name.startswith("ciuic-step=" if save.reason != "flushed" else "ciuic-")
@@ -352,12 +352,12 @@ def remove(path: str) -> None:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def main_path(save: Entry) -> str:
+def main_path(save: LedgerEntry) -> str:
     """The file or folder with its largest file. DeepSpeed's `path` is the folder above."""
     return os.path.join(save.folder, max(save.files, key=save.files.__getitem__).partition("/")[0])
 
 
-def size_of(save: Entry) -> int:
+def size_of(save: LedgerEntry) -> int:
     """Also what the program's next save needs."""
     return sum(size for size, _ in save.files.values())
 

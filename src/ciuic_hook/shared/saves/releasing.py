@@ -9,14 +9,14 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 
 from ciuic_hook.shared.log import attempt
-from ciuic_hook.shared.saves.ledger import Entry, Kind, newest, of_kind, written_folders
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, newest, of_kind, written_folders
 from ciuic_hook.shared.saves.protection import Protection, stamp
 
 _FEATURE = "releasing the copies of deleted checkpoints"
 _CHECKED = 4  # a sweep ends after so many of the newest, and as many random ones, that are still there
 
 
-def ended(entries: list[Entry]) -> list[Entry]:
+def ended(entries: list[LedgerEntry]) -> list[LedgerEntry]:
     """The last entry of each training that has a checkpoint, and has finished or was left for another one."""
     found = []
     starts = {item.training: item for item in of_kind(entries, Kind.STARTED)}
@@ -34,17 +34,17 @@ def ended(entries: list[Entry]) -> list[Entry]:
 class Releaser:
     """`report` records a release. That comes first, so that no entry names a copy that is gone."""
 
-    def __init__(self, protection: Protection, report: Callable[[Entry], None]) -> None:
+    def __init__(self, protection: Protection, report: Callable[[LedgerEntry], None]) -> None:
         self._protection, self._report = protection, report
-        self._entries: list[Entry] = []
-        self._ends: list[Entry] = []
+        self._entries: list[LedgerEntry] = []
+        self._ends: list[LedgerEntry] = []
         self._earlier: dict[str, bool] = {}  # by the ends in earlier starts: whether they count
         self._start: object = None
         self._own: Collection[str] = ()
         self._random = random.Random()  # not the program's
 
     def follow(
-        self, entries: list[Entry], at: tuple[int, int], own: Collection[str] = (), but: str = ""
+        self, entries: list[LedgerEntry], at: tuple[int, int], own: Collection[str] = (), but: str = ""
     ) -> None:
         """Choose the trainings to check, all `but` one. `own`: those of this process, which certainly sees their files.
 
@@ -74,11 +74,11 @@ class Releaser:
             else:
                 present += 1
 
-    def _release(self, end: Entry) -> None:
+    def _release(self, end: LedgerEntry) -> None:
         save = self._save(end)
         # Without a copy in sight, the original may be on another node or in a container.
         if end.training in self._own or self._protection.find(save):
-            release = Entry(
+            release = LedgerEntry(
                 Kind.RELEASED,
                 *end.at,
                 end.serial + 1,
@@ -91,12 +91,12 @@ class Releaser:
                 end.training, written_folders(self._entries, end.training), until=release.name
             )
 
-    def _survived(self, end: Entry, passed: str) -> bool:
+    def _survived(self, end: LedgerEntry, passed: str) -> bool:
         if end.name not in self._earlier and end.training < passed:
             self._earlier[end.name] = not self._is_gone(end)
         return self._earlier.get(end.name, False)
 
-    def _is_gone(self, end: Entry) -> bool:
+    def _is_gone(self, end: LedgerEntry) -> bool:
         """A new time on the same file, or an edit of a smaller file, does not make it another checkpoint."""
         save = self._save(end)
         if not save.files:
@@ -113,24 +113,24 @@ class Releaser:
         except OSError:  # unknown
             return False
 
-    def _save(self, end: Entry) -> Entry:
+    def _save(self, end: LedgerEntry) -> LedgerEntry:
         return of_kind(self._entries, Kind.SAVED, end.training)[-1]
 
 
 class _Thread(threading.local):
     depth = 0
-    start: Entry | None = None  # of the outermost training that it runs
+    start: LedgerEntry | None = None  # of the outermost training that it runs
 
 
 class ProcessReleaser:
     """The hook's part: it releases at each start and save, since trials may be faster than the agent's poll."""
 
-    def __init__(self, protection: Protection, report: Callable[[Entry], None]) -> None:
+    def __init__(self, protection: Protection, report: Callable[[LedgerEntry], None]) -> None:
         self._releaser, self._report = Releaser(protection, report), report
         self._lock, self._thread = threading.Lock(), _Thread()
         self._own: set[str] = set()
 
-    def began(self, start: Entry, entries: list[Entry]) -> None:
+    def began(self, start: LedgerEntry, entries: list[LedgerEntry]) -> None:
         """On rank 0, after its report of the start."""
         self._own.add(start.training)
         if not self._thread.depth or self._thread.start is None:
@@ -146,10 +146,12 @@ class ProcessReleaser:
             finally:
                 self._lock.release()
 
-    def left(self, start: Entry) -> None:
+    def left(self, start: LedgerEntry) -> None:
         """The training counts as ended once the program begins another one."""
         attempt(
-            _FEATURE, self._report, Entry(Kind.LEFT, *start.at, training=start.training, launch=start.launch)
+            _FEATURE,
+            self._report,
+            LedgerEntry(Kind.LEFT, *start.at, training=start.training, launch=start.launch),
         )
 
     @contextlib.contextmanager

@@ -20,7 +20,7 @@ from typing import Any
 
 from ciuic_hook.shared.background import Background
 from ciuic_hook.shared.log import from_a_signal, note
-from ciuic_hook.shared.progress import Phase, WorkerPage
+from ciuic_hook.shared.progress import Phase, ProgressRecord
 from ciuic_hook.shared.snapshots.arena import Device, Tensor
 from ciuic_hook.shared.snapshots.buffers import Buffers
 from ciuic_hook.shared.snapshots.client import SOCKET_VARIABLE, Client, Reason
@@ -67,7 +67,7 @@ class SnapshotWriter:
         self,
         rank: int,
         device: Device,
-        page: WorkerPage,
+        page: ProgressRecord,
         *,
         interval: int | None,
         resumed: str = "",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ciuic_hook.shared.progress import Capability, offer
 
 if TYPE_CHECKING:
-    from ciuic_hook.shared.progress import WorkerPage
+    from ciuic_hook.shared.progress import ProgressRecord
     from ciuic_hook.shared.snapshots.writer import SnapshotWriter
     from ciuic_hook.shared.training.agreement import AnyVotes
 
@@ -26,7 +26,9 @@ class Session:
     ranks, and gives the result to `after_step`.
     """
 
-    def __init__(self, page: WorkerPage, capabilities: int, snapshots: SnapshotWriter | None = None) -> None:
+    def __init__(
+        self, page: ProgressRecord, capabilities: int, snapshots: SnapshotWriter | None = None
+    ) -> None:
         self._page, self._snapshots = page, snapshots
         self._capabilities = capabilities | (Capability.SNAPSHOTS if snapshots and snapshots.enabled else 0)
         offer(page, self._capabilities)

@@ -81,19 +81,19 @@ class LostJob:
         if not empty and not history.state.final:
             self._state = None
         elif self._settled != (empty, history.at[0]):
-            self._look(empty, history.at[0])
+            self._poll(empty, history.at[0])
         if self._state is None or self._state.alive:
             return ""
         if self._state is JobState.UNKNOWN:
             return trouble or Message("policy.job_state_unknown")
         return "" if any(self._run.requests.glob("*.json")) else trouble
 
-    def _look(self, empty: bool, known: int) -> None:
+    def _poll(self, empty: bool, known: int) -> None:
         run, number = self._run, highest_used(self._run)
         self._state = None
         if empty or number > known:
             config = read_resolved(run.config)
-            self._state = self._queues.look(run, config, number, recorded_job_id(run, number)).state
+            self._state = self._queues.poll(run, config, number, recorded_job_id(run, number)).state
         if self._state is None or self._state.ended:
             self._settled = (empty, known)
             self._queues.forget(run)

@@ -38,7 +38,7 @@ class LastCopies:
         if not (kinds := made(config)):
             return False
         self._saves.refresh(doubted=alerts_only(config))
-        newest = self._checkpoints.look(ResumeReader(self._run).look(0)) or self._saves.checkpoint()
+        newest = self._checkpoints.poll(ResumeReader(self._run).poll(0)) or self._saves.checkpoint()
         if newest is None:
             return False
         mark = (newest.step, newest.attempt, newest.generation)

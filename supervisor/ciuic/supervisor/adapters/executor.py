@@ -24,7 +24,7 @@ from ciuic.slurm.scheduler.find import Finding, find_attempt
 from ciuic.slurm.scheduler.live_jobs import recorded_job_id
 from ciuic.slurm.scheduler.nodes import keep_facts, list_nodes, release_nodes
 from ciuic.slurm.scheduler.queue import Job, QueueClient
-from ciuic.slurm.scheduler.timeouts import Patience, unheard
+from ciuic.slurm.scheduler.timeouts import QueryDeadline, unheard
 from ciuic.slurm.submission.request import attempt_tag
 from ciuic.slurm.submission.submit import SubmitFailed, Submitted, submit_attempt
 from ciuic.slurm.submission.withheld import lacking
@@ -36,7 +36,7 @@ from ciuic.supervisor.adapters.requests import answer, reconfigure
 from ciuic.supervisor.core.alerting.outbox import to_queue
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.actions import _StartCold
+from ciuic.supervisor.core.model.actions import StartCold
 from ciuic.supervisor.core.model.precautions import PARKING, SNAPSHOTS, goes_without
 from ciuic.supervisor.core.model.snapshots import distrust, retry_steps
 from ciuic.supervisor.core.model.warm import is_warm
@@ -74,7 +74,7 @@ class ActionExecutor:
     def execute(self, action: do.Action) -> None:
         """Raises OSError if the action fails; the next iteration decides again."""
         match action:
-            case _StartCold():
+            case StartCold():
                 self._start_cold(action)
             case do.Submit():
                 self._submit(action)
@@ -220,7 +220,7 @@ class ActionExecutor:
             raise RuntimeError(Message("daemon.directory_in_use", attempt=number, used=used))
         forgotten = [item for item in range(1, used + 1) if self.history.attempt(item) is None]
         jobs = [Job(run=run, attempt=item, job_id=recorded_job_id(run, item)) for item in forgotten]
-        for job, seen in ((job, self.queue.look([job])[job.key]) for job in jobs):
+        for job, seen in ((job, self.queue.poll([job])[job.key]) for job in jobs):
             if seen.state.alive or seen.state is JobState.UNKNOWN:
                 raise RuntimeError(
                     Message(
@@ -241,7 +241,7 @@ class ActionExecutor:
         if not exclude:
             return ()
         job = self.config.job
-        rows = list_nodes(partition=job.partition, ask=Patience(_SLURM_TIMEOUT_S))
+        rows = list_nodes(partition=job.partition, ask=QueryDeadline(_SLURM_TIMEOUT_S))
         if rows is None:  # then sbatch will hardly answer either
             return exclude
         usable = frozenset(name for name, row in rows.items() if row.usable and name not in job.exclude)
@@ -256,7 +256,7 @@ class ActionExecutor:
         """Whether no job of this attempt exists. One that does is adopted; in doubt we ask again later."""
         if not self._due(f"find {attempt}", _LOOKUP_INTERVAL_S):
             return False
-        found = find_attempt(self.journal.run, attempt, Patience(_SLURM_TIMEOUT_S))
+        found = find_attempt(self.journal.run, attempt, QueryDeadline(_SLURM_TIMEOUT_S))
         if found.finding is Finding.ABSENT:
             if not self._absence_is_certain(attempt):
                 return False
@@ -280,7 +280,7 @@ class ActionExecutor:
         job, nodes = job_id_of(self.history, action.attempt), self.config.job.nodes
         self.journal.guard()
         self.say(action.reason)
-        ask = Patience(_SLURM_TIMEOUT_S)
+        ask = QueryDeadline(_SLURM_TIMEOUT_S)
         answer = ask(["scontrol", "update", f"JobId={job}", f"NumNodes={nodes}-{nodes}"])
         if unheard(answer):
             raise OSError(ask.silent)
@@ -322,7 +322,7 @@ class ActionExecutor:
         )
         self._handle_failed_nodes(action.attempt, action.generation - 1)
 
-    def _start_cold(self, action: _StartCold) -> None:
+    def _start_cold(self, action: StartCold) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or not known.cold:
             self.journal.append(

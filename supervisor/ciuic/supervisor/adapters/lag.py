@@ -45,7 +45,7 @@ class _Node:
     moves: int = 0
 
 
-class BeatLag:
+class HeartbeatLag:
     """The usual gap between two movements of a node's beat, beyond its period."""
 
     def __init__(self, place: Path) -> None:

@@ -27,7 +27,7 @@ STILL_S = 60.0
 _POLL_S = 0.5
 _FRESH_S = 5.0
 _FUSE_CACHE_S = 1.5
-_WANTED = "wanted"  # a file beside the lock: a supervisor waits for the command that holds it
+WANTED = "wanted"  # a file beside the lock: a supervisor waits for the command that holds it
 
 
 class RefusedError(RuntimeError):
@@ -196,7 +196,7 @@ def take(
     lock = files.FileLock(place.lock)
     _acquire(root, lock, patience_s, say, wait)
     try:
-        (place.path / _WANTED).unlink(missing_ok=True)
+        (place.path / WANTED).unlink(missing_ok=True)
         former = read_holder(place.lock)
         if (
             former
@@ -265,7 +265,7 @@ def _acquire(
             raise RefusedError(_alive_sentence(root, holder))
         if holder is not None and holder.command:
             with contextlib.suppress(OSError):
-                lock.path.with_name(_WANTED).touch()
+                lock.path.with_name(WANTED).touch()
         if waited and not told:
             say(Message("daemon.await_command", holder=_alive_sentence(root, holder)))
             told = True

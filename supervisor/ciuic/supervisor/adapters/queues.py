@@ -19,7 +19,7 @@ from ciuic.slurm.scheduler.platform import PlatformQueue
 from ciuic.slurm.scheduler.queue import Job, JobSeen, LocalQueue, QueueClient, SlurmQueue
 from ciuic.states import JobState
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 
 _PATIENCE_S = 30.0  # a client may take so long before it gives up
 _JITTER = 0.1  # many supervisors must not ask one controller in step
@@ -65,13 +65,13 @@ class Queues:
         executor = executor_of(config.job)
         return self._slurm if executor.scheduler else self._platform if executor.nodes_join else self._local
 
-    def look(self, run: RunDir, config: RunConfig, attempt: int, job_id: str) -> JobLook:
+    def poll(self, run: RunDir, config: RunConfig, attempt: int, job_id: str) -> QueueReading:
         """The queue's newest word on this attempt."""
         if attempt == 0:
-            return JobLook(state=JobState.GONE, reason=Message("detect.no_attempt"))
+            return QueueReading(state=JobState.GONE, reason=Message("detect.no_attempt"))
         job = Job(run=run, attempt=attempt, job_id=job_id)
         if not executor_of(config.job).scheduler:
-            return look_of(self.client(config).look([job])[job.key], 0.0)
+            return look_of(self.client(config).poll([job])[job.key], 0.0)
         return self._look_slurm(job, config.supervisor.queue_s)
 
     def forget(self, run: RunDir) -> None:
@@ -82,7 +82,7 @@ class Queues:
         """A run waits for Slurm's word: the next question is asked soon, unless Slurm answers nobody."""
         self._hurried = True
 
-    def _look_slurm(self, job: Job, queue_s: float) -> JobLook:
+    def _look_slurm(self, job: Job, queue_s: float) -> QueueReading:
         now = self._clock()
         if self._wanted.get(job.key) != job:
             self.forget(job.run)  # earlier attempts are over
@@ -104,16 +104,16 @@ class Queues:
             reason = excuse or Message("daemon.slurm_pending")
             # A supervisor that was started while the controller is silent has only its own wait to tell.
             waited = now - self._wanted_at[job]
-            return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id, age_s=waited)
+            return QueueReading(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id, age_s=waited)
         age = now - known.at
         if age > _BACK_OFF * queue_s + _PATIENCE_S:
             reason = Message("daemon.slurm_stale", seconds=age, state=label("job", known.seen.state))
-            return JobLook(
+            return QueueReading(
                 state=JobState.UNKNOWN, reason=aside(reason, excuse), job_id=known.seen.job_id, age_s=age
             )
         if known.seen.state is JobState.GONE and job.job_id and now - self._wanted_at[job] < _SETTLE_S:
             reason = Message("daemon.job_not_listed", reason=known.seen.reason)
-            return JobLook(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id)
+            return QueueReading(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id)
         return look_of(known.seen, age)
 
     @property
@@ -132,7 +132,7 @@ class Queues:
     def _ask(self, jobs: list[Job]) -> None:
         """One question for all runs. Where the answer is "unknown" the last reliable one stays, and grows old."""
         at = self._clock()  # before: a slow answer is as old as its question
-        answers = self._slurm.look(jobs)
+        answers = self._slurm.poll(jobs)
         self._answer_s = self._clock() - at
         found = {job: seen for job in jobs if (seen := answers[job.key]).state is not JobState.UNKNOWN}
         self._excuses = {job: answers[job.key].reason for job in jobs if job not in found}
@@ -143,18 +143,18 @@ class Queues:
         self._known = kept | {job: _Known(seen=seen, at=at) for job, seen in found.items()}
 
 
-def look_of(seen: JobSeen, age_s: float) -> JobLook:
-    return JobLook(**vars(seen), age_s=age_s)
+def look_of(seen: JobSeen, age_s: float) -> QueueReading:
+    return QueueReading(**vars(seen), age_s=age_s)
 
 
-def recorded_end(history: History, attempt: int) -> JobLook | None:
+def recorded_end(history: History, attempt: int) -> QueueReading | None:
     """The queue's last word on an attempt that the journal records as ended: nobody need be asked again."""
     known = history.attempt(attempt)
     if known is None or known.ended is None:
         return None
     words = {state.value: state for state in JobState}
     state = words.get(known.ended.job_state, JobState.GONE)
-    return JobLook(state=state, reason=known.ended.reason, job_id=known.job_id)
+    return QueueReading(state=state, reason=known.ended.reason, job_id=known.job_id)
 
 
 def job_id_of(history: History, attempt: int) -> str:

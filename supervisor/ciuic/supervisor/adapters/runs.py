@@ -16,7 +16,7 @@ from ciuic.formats.journal.replay import fold
 from ciuic.formats.layout import RUN_ID, Root, RunDir
 from ciuic.formats.run_id import normalized
 from ciuic.messages import Message, text
-from ciuic.slurm.location import _of_first_event
+from ciuic.slurm.location import of_first_event
 from ciuic.system import nfs
 from ciuic_hook.shared.run_name import SUFFIX
 
@@ -125,7 +125,7 @@ def _created_at(run: RunDir) -> tuple[str, float]:
     """By the time in its id, and within one second or without such an id by its first event."""
     at = 0.0
     with contextlib.suppress(ValueError):
-        at = float(_of_first_event(run, "time"))
+        at = float(of_first_event(run, "time"))
     stamp = _STAMP.search(run.run_id)
     return (stamp[0][1:16] if stamp else time.strftime("%Y%m%dt%H%M%S", time.gmtime(at))), at
 

@@ -62,7 +62,7 @@ def _own_token(root: Root) -> tuple[str, str]:
     return new, Message("daemon.token_not_kept", name=TOKEN)
 
 
-class Door:
+class Authenticator:
     """Judges requests by their headers."""
 
     def __init__(self, place: Place) -> None:

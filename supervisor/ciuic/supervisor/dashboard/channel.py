@@ -15,7 +15,7 @@ _KEPT = 64  # changes; who is further behind takes the whole picture again
 
 
 @dataclass(frozen=True, kw_only=True)
-class Whole:
+class PackedPage:
     """A picture as it is sent, gzipped JSON."""
 
     version: str
@@ -23,7 +23,7 @@ class Whole:
 
 
 class Channel:
-    """`show` is called by the painter alone, everything else by any thread."""
+    """`show` is called by the publisher alone, everything else by any thread."""
 
     def __init__(self, boot: str) -> None:
         self._boot = boot  # versions of another process are never ours
@@ -33,7 +33,7 @@ class Channel:
         self.of = 0.0  # when (UTC seconds) the picture's content was last seen, changed or not
         self._at = 0.0
         self._changes: deque[bytes] = deque(maxlen=_KEPT)
-        self._whole: Whole | None = None
+        self._whole: PackedPage | None = None
         self._closed = False
         self.viewers = 0
         self.wanted_at = 0.0  # when somebody last asked (monotonic)
@@ -63,7 +63,7 @@ class Channel:
             self._changes.append(b"event: change\ndata: " + event + b"\n\n")
             self._news.notify_all()
 
-    def whole(self, patience_s: float) -> Whole | None:
+    def whole(self, patience_s: float) -> PackedPage | None:
         """The picture; None if none was painted in time. Packed at most once a version, whoever asks first."""
         with self._news:
             self._news.wait_for(lambda: self._version or self._closed, patience_s)
@@ -77,7 +77,7 @@ class Channel:
                     "now": round(self._at, 3),
                     "picture": self._picture,
                 }
-                self._whole = Whole(version=name, data=gzip.compress(dumped(value), 5, mtime=0))
+                self._whole = PackedPage(version=name, data=gzip.compress(dumped(value), 5, mtime=0))
             return self._whole
 
     def after(self, version: str, patience_s: float) -> tuple[str, Sequence[bytes]] | None:
@@ -106,7 +106,7 @@ class Channel:
 
 
 def dumped(value: Any) -> bytes:
-    """One line of JSON. A number that is none is an error here: the painter makes it null."""
+    """One line of JSON. A number that is none is an error here: the publisher makes it null."""
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode(
         errors="replace"
     )

@@ -9,12 +9,12 @@ from ciuic.formats.journal.history import Failure
 from ciuic.messages import Message, text
 from ciuic.messages.language import LANGUAGES
 from ciuic.states import RunState
-from ciuic.supervisor.core.detect.causes import _telling
+from ciuic.supervisor.core.detect.causes import telling
 from ciuic.supervisor.core.detect.stall import stall_evidence
 from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.actions import SetState, Tell, Wait
 from ciuic.supervisor.core.model.progress_sources import has_signal
-from ciuic.supervisor.dashboard.history import _verbatim, both, clean
+from ciuic.supervisor.dashboard.history import both, clean, verbatim
 from ciuic.supervisor.dashboard.labels import Pair, said
 from ciuic.supervisor.view.labels import UNSAVED, beside_reason, signals_line
 from ciuic.supervisor.view.run_view import RunView
@@ -125,7 +125,7 @@ def _latest_failure(view: RunView) -> Failure | None:
 def _output(view: RunView) -> list[str]:
     """The program's last lines before that failure."""
     latest = _latest_failure(view)
-    return [_verbatim(line) for line in _telling(latest.verdict.lines)[-_OUTPUT_LINES:]] if latest else []
+    return [verbatim(line) for line in telling(latest.verdict.lines)[-_OUTPUT_LINES:]] if latest else []
 
 
 def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:

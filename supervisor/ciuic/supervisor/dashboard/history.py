@@ -12,7 +12,7 @@ from ciuic.formats.journal.happened import fault_time
 from ciuic.formats.journal.history import AttemptHistory, GenerationHistory, History
 from ciuic.messages.language import LANGUAGES
 from ciuic.states import Phase, RunState, VerdictKind
-from ciuic.supervisor.core.detect.causes import _telling
+from ciuic.supervisor.core.detect.causes import telling
 from ciuic.supervisor.core.messages.failures import sentence
 from ciuic.supervisor.core.messages.translation import chinese, failures_of
 from ciuic.supervisor.core.messages.truncate import cut, one_line
@@ -50,7 +50,7 @@ def clean(line: str) -> str:
     return one_line(line, _SENTENCE_BYTES)
 
 
-def _verbatim(line: str) -> str:
+def verbatim(line: str) -> str:
     """`clean` for a program's output, whose spaces align a traceback's markers with its code."""
     plain = "".join(char if char.isprintable() else " " for char in strip_escapes(line).expandtabs())
     return cut(mask(plain.rstrip()), _LINE_BYTES, " …")
@@ -121,7 +121,7 @@ def incident_rows(view: RunView) -> dict[str, Any]:
             "phase": phase if phase not in {"", Phase.UNKNOWN.word} else None,
             "digest": evidence and [evidence.digest.get(lang, "") for lang in LANGUAGES],
             "evidence": evidence and evidence.path,
-            "lines": [_verbatim(line) for line in _telling(item.failure.lines)[-_LINES:]],
+            "lines": [verbatim(line) for line in telling(item.failure.lines)[-_LINES:]],
         }
     return found
 

@@ -4,13 +4,13 @@ from collections import OrderedDict
 from typing import Any
 
 from ciuic.supervisor.dashboard.ranks import worse, worst_of_nodes
-from ciuic.supervisor.view.last_poll import Shown
+from ciuic.supervisor.view.last_poll import PollResult
 
 _COLUMNS = 120  # as they were seen: twenty minutes
 _OLD_S, _OLD = 120.0, 240  # before them so many columns of so long each: eight hours
 
 
-class Track:
+class NodeHistory:
     """The columns of one run, as long as its nodes stay the same. Old ones are joined, the worst of each node counting."""
 
     def __init__(self) -> None:
@@ -18,7 +18,7 @@ class Track:
         self._columns: OrderedDict[str, str] = OrderedDict()
         self._old: OrderedDict[str, str] = OrderedDict()
 
-    def add(self, shown: Shown) -> None:
+    def add(self, shown: PollResult) -> None:
         """One look. One without workers is a column without letters."""
         nodes, letters = worst_of_nodes(shown.observation, shown.verdict, shown.config)
         if nodes and nodes != self._nodes:

@@ -13,8 +13,8 @@ from ciuic.formats.layout import Root
 from ciuic.messages import Message
 from ciuic.supervisor.dashboard.channel import Channel
 from ciuic.supervisor.dashboard.current import header
-from ciuic.supervisor.dashboard.node_history import Track
-from ciuic.supervisor.dashboard.snapshots import RunPicture, fleet
+from ciuic.supervisor.dashboard.node_history import NodeHistory
+from ciuic.supervisor.dashboard.snapshots import RunPageData, fleet
 from ciuic.supervisor.view.last_poll import RunSeen
 from ciuic.supervisor.view.run_view import build_view, undisplayable
 from ciuic.supervisor.view.unmanaged import Refresher
@@ -28,7 +28,7 @@ TRACK_S = 10.0  # between two columns of the map of nodes over time
 _MOST = 64  # runs that are looked at, at once
 
 
-class Painter:
+class DashboardPublisher:
     """`channel` and `ticked` are for any thread."""
 
     def __init__(self, root: Root, runs: Callable[[], Sequence[RunSeen]], say: Callable[[str], None]) -> None:
@@ -39,15 +39,15 @@ class Painter:
         self._boot = os.urandom(6).hex()
         self._lock = threading.Lock()
         self._channels: dict[str, Channel] = {}
-        self._pictures: dict[str, RunPicture] = {}
+        self._pictures: dict[str, RunPageData] = {}
         self._due_at: dict[str, float] = {}
-        self._tracks: dict[str, Track] = {}
+        self._tracks: dict[str, NodeHistory] = {}
         self._tracked_at = -TRACK_S
         self._ticked_at = 0.0
         self._wake = threading.Event()
         self._ended = False
         self._trouble: dict[str, str] = {}
-        self._thread = threading.Thread(target=self._work, name="painter", daemon=True)
+        self._thread = threading.Thread(target=self._work, name="dashboard", daemon=True)
         self._thread.start()
 
     def ticked(self) -> None:
@@ -91,7 +91,7 @@ class Painter:
             return
         self._tracked_at = now
         runs = {seen.run: seen.shown for seen in self._runs() if not seen.history.state.final}
-        self._tracks = {name: self._tracks.get(name, Track()) for name in runs}
+        self._tracks = {name: self._tracks.get(name, NodeHistory()) for name in runs}
         for name, shown in runs.items():
             if shown is not None:
                 with suppress(Exception):  # the rank map fails likewise, and the run's page reports it
@@ -139,7 +139,7 @@ class Painter:
         if seen is None:  # removed
             self._forget(name)
             return False
-        picture = self._pictures.setdefault(name, RunPicture(self._root.run(name), _breathe))
+        picture = self._pictures.setdefault(name, RunPageData(self._root.run(name), _breathe))
         looked_at = seen.seen_at if seen.shown and not seen.state.final else None
         painted = picture.paint(seen)
         if name in self._tracks:

@@ -11,7 +11,7 @@ from typing import Any
 
 from ciuic.config import RunConfig
 from ciuic.formats.layout import by_number
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import Phase, Source, VerdictKind
 from ciuic.supervisor.core.detect.timeouts import Limit, limit_for, patient_limit
 from ciuic.supervisor.core.model.context import launched, silent_limit_s
@@ -28,7 +28,7 @@ _MOST_ROWS = 24
 _LAG = 2  # in one step all the others are one behind whoever is first
 _SHARES = 4  # of the limit
 
-Worker = tuple[NodeSeen, WorkerBeat]
+Worker = tuple[NodeSeen, WorkerHeartbeat]
 
 
 def rank_map(observation: Observation, verdict: Verdict, config: RunConfig) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def _number(item: Worker | None, place: int, letter: str) -> int | None:
     return None if item[1].stand_in else item[1].rank
 
 
-def _counts(worker: WorkerBeat) -> bool:
+def _counts(worker: WorkerHeartbeat) -> bool:
     return knows_step(worker) or worker.source is Source.PROGRAM
 
 
@@ -146,7 +146,9 @@ def _letters(
     return letters
 
 
-def _limits(observation: Observation, verdict: Verdict, config: RunConfig) -> Callable[[WorkerBeat], float]:
+def _limits(
+    observation: Observation, verdict: Verdict, config: RunConfig
+) -> Callable[[WorkerHeartbeat], float]:
     """For how long (s) this worker's counter may stand still. In a stall, no longer than the verdict's limit."""
     stands = verdict.kind in {VerdictKind.STALLED, VerdictKind.HUNG}
     most = float(verdict.limits.get("limit_s", math.inf)) if stands else math.inf
@@ -157,7 +159,7 @@ def _limits(observation: Observation, verdict: Verdict, config: RunConfig) -> Ca
 
     resumed = observation.resume_step or 0
 
-    def of_worker(worker: WorkerBeat) -> float:
+    def of_worker(worker: WorkerHeartbeat) -> float:
         if worker.source is Source.PROGRAM:
             return min(most, of_phase(worker.phase, worker.step > resumed).seconds)
         return min(
@@ -167,14 +169,14 @@ def _limits(observation: Observation, verdict: Verdict, config: RunConfig) -> Ca
     return of_worker
 
 
-def _still(item: Worker | None, limit: Callable[[WorkerBeat], float]) -> str:
+def _still(item: Worker | None, limit: Callable[[WorkerHeartbeat], float]) -> str:
     """Quarters of the limit for which it has stood still, 4 beyond it."""
     if item is None or item[1].exit_code is not None or not has_signal(item[1]):
         return "?"
     return str(min(_SHARES, int(_SHARES * item[1].idle_s / max(1e-9, limit(item[1])))))
 
 
-def _lag(worker: WorkerBeat, ahead: int) -> int:
+def _lag(worker: WorkerHeartbeat, ahead: int) -> int:
     behind = ahead - worker.step
     return 0 if behind < _LAG else min(9, behind)
 

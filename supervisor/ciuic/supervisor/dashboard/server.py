@@ -18,10 +18,10 @@ from importlib.resources import files
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit
 
-from ciuic.supervisor.dashboard.auth import Door, Place
+from ciuic.supervisor.dashboard.auth import Authenticator, Place
 from ciuic.supervisor.dashboard.channel import Channel
 from ciuic.supervisor.dashboard.labels import catalogue, said
-from ciuic.supervisor.dashboard.publisher import FLEET, Painter
+from ciuic.supervisor.dashboard.publisher import FLEET, DashboardPublisher
 
 _MOST_VIEWERS = 256  # streams
 _MOST_CONNECTIONS = 512
@@ -56,7 +56,7 @@ class _File:
 
 
 class Server(ThreadingHTTPServer):
-    """Serving from now on. It closes the painter with itself.
+    """Serving from now on. It closes the publisher with itself.
 
     Raises:
         OSError: the port is taken, or the address is not this machine's.
@@ -66,9 +66,9 @@ class Server(ThreadingHTTPServer):
     block_on_close = False
     request_queue_size = 128
 
-    def __init__(self, place: Place, painter: Painter) -> None:
+    def __init__(self, place: Place, publisher: DashboardPublisher) -> None:
         self.address_family = socket.AF_INET6 if ":" in place.host else socket.AF_INET
-        self.door, self.painter = Door(place), painter
+        self.door, self.publisher = Authenticator(place), publisher
         self.files = _files()
         self.ended = False
         self.viewers = threading.BoundedSemaphore(_MOST_VIEWERS)
@@ -79,7 +79,7 @@ class Server(ThreadingHTTPServer):
     def server_close(self) -> None:
         """Also called if the port cannot be bound."""
         super().server_close()
-        self.painter.close()
+        self.publisher.close()
 
     def close(self) -> None:
         self.ended = True
@@ -141,7 +141,7 @@ class _Handler(BaseHTTPRequestHandler):
         elif name == "":
             self._file(self.server.files["index.html"])
         elif name in {"picture", "events"}:
-            channel = self.server.painter.channel(query.get("run", FLEET))
+            channel = self.server.publisher.channel(query.get("run", FLEET))
             if channel is None:
                 self._say(HTTPStatus.NOT_FOUND, "no such run\n", "text/plain")
             elif name == "picture":

@@ -35,7 +35,7 @@ def _row(seen: RunSeen) -> dict[str, Any]:
     return row
 
 
-class RunPicture:
+class RunPageData:
     """One run's picture; keeps what it has read."""
 
     def __init__(self, run: RunDir, breathe: Callable[[], None]) -> None:
@@ -74,8 +74,8 @@ class RunPicture:
             **self._past,
             "incidents": self._incidents,
             "speed": speed_panel(view),
-            "stacks": self._stacks.look(history),
-            "curves": _curves(self._curves.look(history), self._curves.behind, history),
+            "stacks": self._stacks.poll(history),
+            "curves": _curves(self._curves.poll(history), self._curves.behind, history),
         }
         if shown is not None and not history.state.final:
             picture["ranks"] = rank_map(shown.observation, shown.verdict, shown.config)

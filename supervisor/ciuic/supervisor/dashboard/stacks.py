@@ -22,7 +22,7 @@ class Stacks:
         self._of: EvidenceKept | None = None
         self._found: dict[str, Any] | None = None
 
-    def look(self, history: History) -> dict[str, Any] | None:
+    def poll(self, history: History) -> dict[str, Any] | None:
         """The groups, the odd ones first; None while no evidence was kept."""
         of_failures = (item.evidence for _, item in newest_first(history) if item.evidence)
         if (of := stall_evidence(history) if history.open_stall else next(of_failures, None)) is None:

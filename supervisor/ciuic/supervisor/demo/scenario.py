@@ -11,13 +11,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from ciuic.config.sections.alerts import _VARIABLES
+from ciuic.config.sections.alerts import VARIABLES
 from ciuic.formats.journal.events import Body, GenerationResumed, Judged, Recovered, StateChanged
 from ciuic.formats.journal.file import JournalReader
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.protocol.control import read_control
-from ciuic.formats.protocol.heartbeat import WorkerBeat, read_beat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat, read_beat
 from ciuic.formats.protocol.metrics import merged
 from ciuic.messages import Message
 from ciuic.supervisor.core.messages.failures import sentence
@@ -31,7 +31,7 @@ from ciuic.system.installation import module_command
 _CIUIC = tuple(module_command("ciuic"))
 _KEY_VARIABLE = "CIUIC_WECOM_KEY"
 # These configure the user's real supervisor: the demo must not use its ports, receivers or dead man's switch.
-_NOT_INHERITED = (*_VARIABLES, "CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_")
+_NOT_INHERITED = (*VARIABLES, "CIUIC_PING_URL", "CIUIC_METRICS_PORT", "CIUIC_PAGE_")
 _GIVE_UP_S = 900.0  # on a busy machine; a quiet one needs half a minute
 
 
@@ -204,7 +204,7 @@ def _hurt(run: RunDir, fault: Fault, display: Display) -> bool:
     return True
 
 
-def _worker(run: RunDir, rank: int) -> WorkerBeat | None:
+def _worker(run: RunDir, rank: int) -> WorkerHeartbeat | None:
     """The living worker with this rank in the newest generation."""
     control = read_control(run)
     if control is None:

@@ -37,7 +37,7 @@ _BANNER_LINES = 10
 
 
 @dataclass(frozen=True, kw_only=True)
-class Who:
+class ExitedProcess:
     """The process of an exit record, as the rows above say; `first`: its launcher calls it the root cause."""
 
     rank: int | None
@@ -47,13 +47,13 @@ class Who:
     when: Stamp | None
 
 
-def who_ended(before: str) -> Who:
+def who_ended(before: str) -> ExitedProcess:
     """Read the rows that stand before an exit code."""
     rows = "\n".join(before.splitlines()[-_ROWS:])
     who = next(iter(_WHO.finditer(rows)), None)
     host = _HOST.search(rows)
     ranks = () if who is None else (who["rank"], who["of_openmpi"], who["of_hydra"])
-    return Who(
+    return ExitedProcess(
         rank=next((int(rank) for rank in ranks if rank), None),
         local=int(who["local"]) if who and who["local"] else None,
         host=next((name for name in host.groups() if name), "") if host else "",

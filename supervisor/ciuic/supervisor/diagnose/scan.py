@@ -22,7 +22,7 @@ from ciuic.supervisor.diagnose.prefilter import Gate
 from ciuic.supervisor.diagnose.progress import Progress
 from ciuic.supervisor.diagnose.raised import goes_on, identify, is_handled, says_more
 from ciuic.supervisor.diagnose.timestamps import find_stamp
-from ciuic.supervisor.diagnose.trace import ANNOUNCED, HEADER, At, Ended, Group, Raised, Tracebacks
+from ciuic.supervisor.diagnose.trace import ANNOUNCED, HEADER, Ended, Group, LogPosition, Raised, Tracebacks
 from ciuic.system.masking import sanitize
 
 Mask = Callable[[str], str]
@@ -149,8 +149,8 @@ class Scanner:
             self._attempts.trained = self._attempts.trained or self._progress.count > before
 
     @property
-    def _here(self) -> At:
-        return At(self._line, self._progress.count, self._progress.healthy)
+    def _here(self) -> LogPosition:
+        return LogPosition(self._line, self._progress.count, self._progress.healthy)
 
     @property
     def events(self) -> tuple[Event, ...]:
@@ -203,7 +203,7 @@ class Scanner:
                 line = parse(piece[:LONGEST])
                 first = first or line
                 line = replace(line, stamp=line.stamp or first.stamp, node=line.node or first.node)
-                dull = not self._look(line, keys, block, start) and dull
+                dull = not self._poll(line, keys, block, start) and dull
             if dull and len(self._dull) < _MOST_DULL:
                 self._dull.add(shape)
 
@@ -223,7 +223,7 @@ class Scanner:
             yield raw[start:end]
             at, seen = end + 1, seen + 1
 
-    def _look(self, line: Line, keys: set[str], block: bytes, start: int) -> bool:
+    def _poll(self, line: Line, keys: set[str], block: bytes, start: int) -> bool:
         """Whether this line said anything: one of its shape that did not need not be read again."""
         if self._traces or any(words in line.message for words in _TRACED):
             found, taken = self._traces.take(line, self._here)
@@ -365,7 +365,7 @@ class Scanner:
             self._counts[previous.entry.name] -= 1
         self._chains[raised.line.group] = self._keep(event)
 
-    def _event(self, entry: Entry, line: Line, at: At, text: str) -> Event:
+    def _event(self, entry: Entry, line: Line, at: LogPosition, text: str) -> Event:
         quiet = line.quiet and not entry.any_level
         told = goes_on(text) and not entry.any_level
         return Event(

@@ -59,7 +59,7 @@ _FOREIGN = re.compile(
 )
 
 
-class At(NamedTuple):
+class LogPosition(NamedTuple):
     """A place in a log: the number of the line, and how many training steps (with a sound loss) were counted before it."""
 
     line: int
@@ -67,7 +67,7 @@ class At(NamedTuple):
     healthy: int
 
 
-_NOWHERE = At(0, 0, 0)
+_NOWHERE = LogPosition(0, 0, 0)
 Group = tuple[int | None, int | None, str, str]
 # Times in what stands before a line: they change from line to line, all else there tells processes apart.
 _TIME = re.compile(
@@ -85,7 +85,7 @@ class Raised:
 
     text: str
     frames: str
-    at: At
+    at: LogPosition
     line: Line
     chained: bool
     ended: Ended
@@ -103,7 +103,7 @@ class _Open:
     headers: int = 1
     frames: list[str] = field(default_factory=list)
     words: list[str] = field(default_factory=list)
-    at: At = _NOWHERE
+    at: LogPosition = _NOWHERE
     line: Line | None = None
     header: Line | None = None
     strays: int = 0  # lines of the same process that were no part of it
@@ -147,7 +147,7 @@ class Tracebacks:
     def __bool__(self) -> bool:
         return bool(self._open or self._announced)
 
-    def take(self, line: Line, at: At) -> tuple[list[Raised], bool]:
+    def take(self, line: Line, at: LogPosition) -> tuple[list[Raised], bool]:
         """Exceptions that are complete now, and whether this line was part of a traceback (and of nothing else)."""
         line = self._without_head(line)
         announced = self._announced.pop(line.group, Ended.PROCESS)
@@ -174,7 +174,7 @@ class Tracebacks:
                 return replace(line, message=rest, head=head, level=level_of(rest[:160]))
         return line
 
-    def _goes_on(self, trace: _Open, line: Line, at: At) -> tuple[list[Raised], bool]:
+    def _goes_on(self, trace: _Open, line: Line, at: LogPosition) -> tuple[list[Raised], bool]:
         trace.age += 1
         if trace.age > _AGE:
             return self._close(line), False
@@ -203,7 +203,7 @@ class Tracebacks:
         """Close the oldest traceback when too many are open."""
         return _raised([self._open.pop(next(iter(self._open)))]) if len(self._open) >= _MOST_OPEN else []
 
-    def _begin(self, line: Line, at: At, ended: Ended) -> list[Raised]:
+    def _begin(self, line: Line, at: LogPosition, ended: Ended) -> list[Raised]:
         before = self._open.get(line.group)
         if before is not None and before.line is None and not before.waits:
             before.headers += (
@@ -235,7 +235,7 @@ class Tracebacks:
     def _close(self, line: Line) -> list[Raised]:
         return _raised([self._open.pop(line.group, None)])
 
-    def _inside(self, trace: _Open, line: Line, at: At) -> tuple[list[Raised], bool]:
+    def _inside(self, trace: _Open, line: Line, at: LogPosition) -> tuple[list[Raised], bool]:
         message = line.message
         bare = message.strip("│┃ ")
         if (match := _EXCEPTION.match(message)) is not None or (
@@ -256,7 +256,7 @@ class Tracebacks:
         trace.strays += 1
         return [], False
 
-    def _after(self, trace: _Open, line: Line, at: At) -> tuple[list[Raised], bool]:
+    def _after(self, trace: _Open, line: Line, at: LogPosition) -> tuple[list[Raised], bool]:
         """Further lines of the message, until something else begins."""
         message = line.message
         if trace.headers > 1 and _EXCEPTION.match(message):

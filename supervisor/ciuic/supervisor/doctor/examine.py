@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ciuic.messages import Message, restore_codes
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.supervisor.doctor.finding import Finding, State, warning
 from ciuic.system.installation import HOME, module_command
-from ciuic.system.process_tree import _thread_state
+from ciuic.system.process_tree import thread_state
 
 LIMIT_S = 40.0
 _POLL_S = 0.02
@@ -51,7 +51,7 @@ class _Probe:
                 stdout=out,
                 stderr=err,
                 cwd=HOME,
-                env=os.environ | {"CIUIC_LANG": spoken()},
+                env=os.environ | {"CIUIC_LANG": current_language()},
                 start_new_session=True,
             )
 
@@ -112,6 +112,6 @@ def _is_runnable(pid: int) -> bool:
     """Whether the process or a descendant is on a CPU or waits for one, rather than for a file or an answer."""
     children = Path(f"/proc/{pid}/task/{pid}/children")
     try:
-        return _thread_state(pid) == "R" or any(map(_is_runnable, map(int, children.read_bytes().split())))
+        return thread_state(pid) == "R" or any(map(_is_runnable, map(int, children.read_bytes().split())))
     except OSError:
         return False

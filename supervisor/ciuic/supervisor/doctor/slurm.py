@@ -9,7 +9,7 @@ from ciuic.config import RunConfig
 from ciuic.config.executors import executor_of
 from ciuic.messages import Message
 from ciuic.slurm.limits.site import parse_config, read_site
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.supervisor.doctor.clients import ask
 from ciuic.supervisor.doctor.container import judge_unpacking
 from ciuic.supervisor.doctor.finding import Finding, State, failure, ok, skipped, warning
@@ -57,7 +57,7 @@ def probe_slurm(config: RunConfig | None) -> list[Finding]:
     seen = measure_slurm()
     found = judge_slurm(seen, config)
     if config is not None and seen.config is not None and not seen.missing:
-        found += judge_limits(read_site(Patience(_ASK_S)), config)
+        found += judge_limits(read_site(QueryDeadline(_ASK_S)), config)
     return found
 
 

@@ -35,7 +35,7 @@ class Step:
 
 
 @dataclass(frozen=True, kw_only=True)
-class NewsSeen:
+class VisibilitySeen:
     """`taken_s`: there and back to all nodes, for each count that was answered. `silent`: nodes never heard."""
 
     nodes: int
@@ -76,7 +76,7 @@ def measure_news(
     step: Step,
     *,
     limit_s: float = LIMIT_S,
-) -> NewsSeen:
+) -> VisibilitySeen:
     """Counts until every node has answered a few times, stays until all have, and leaves nothing behind."""
     folder = place / f".doctor-lag-{step.name}"
     folder.mkdir(exist_ok=True)
@@ -107,10 +107,10 @@ def measure_news(
             (folder / str(step.node)).unlink(missing_ok=True)
             folder.rmdir()
     silent = tuple(int(number) for number in others if number not in heard)
-    return NewsSeen(nodes=step.nodes, taken_s=tuple(taken), silent=silent)
+    return VisibilitySeen(nodes=step.nodes, taken_s=tuple(taken), silent=silent)
 
 
-def judge_news(seen: NewsSeen | None) -> Finding:
+def judge_news(seen: VisibilitySeen | None) -> Finding:
     """What was measured, as a finding."""
     if seen is None:
         return skipped(ID, Message("doctor.visibility_skipped"))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ciuic.messages import Message
 from ciuic.supervisor.core.alerting.command import cut_before_command
-from ciuic.supervisor.core.alerting.providers import _INVALID_URL, _REFUSED
+from ciuic.supervisor.core.alerting.providers import _REFUSED, INVALID_URL
 from ciuic.supervisor.notify.http import Answer
 
 _TYPES = {"warning": "warning", "critical": "failure"}
@@ -28,7 +28,7 @@ def notify(url: str, text: str, severity: str) -> Answer:
     )
     service = apprise.Apprise.instantiate(url, asset=asset)
     if service is None:
-        return Answer(errcode=_INVALID_URL, status=0, reason=Message("notify.apprise_invalid"))
+        return Answer(errcode=INVALID_URL, status=0, reason=Message("notify.apprise_invalid"))
     title, _, body = text.partition("\n")
     if not body or _MARKUP.search(title) or len(title) > service.title_maxlen:
         title, body = "ciuic" if service.title_maxlen else "", text

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from ciuic.messages import Message
-from ciuic.supervisor.notify.http import Call, by_status, send
+from ciuic.supervisor.notify.http import HttpRequest, by_status, send
 
 VARIABLE = "CIUIC_PING_URL"
 
@@ -44,7 +44,7 @@ class Ping:
             self._thread.join(timeout_s)
 
     def _send(self, url: str) -> None:
-        answer = send(Call(url=url, secrets=(url,)), by_status)
+        answer = send(HttpRequest(url=url, secrets=(url,)), by_status)
         problem = "" if answer.delivered else Message("notify.deadman_failed", reason=answer.reason)
         if problem and problem != self._said:
             self._say(problem)

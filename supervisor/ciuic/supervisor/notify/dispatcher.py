@@ -13,7 +13,7 @@ from ciuic.config.sections.alerts import Receiver
 from ciuic.formats.journal import events as ev
 from ciuic.messages import Message, code_of
 from ciuic.messages.compose import aside
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.supervisor.adapters.journal import EventLog
 from ciuic.supervisor.adapters.leadership import OvertakenError
 from ciuic.supervisor.core.alerting.outbox import (
@@ -24,10 +24,10 @@ from ciuic.supervisor.core.alerting.outbox import (
     next_delivery,
     waiting,
 )
-from ciuic.supervisor.core.alerting.providers import Fate, classify
+from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
 from ciuic.supervisor.core.model.actions import Wait
-from ciuic.supervisor.notify.http import Answer, Letter
-from ciuic.supervisor.notify.webhooks import Robot, robot_for, scrub_keys
+from ciuic.supervisor.notify.http import AlertText, Answer
+from ciuic.supervisor.notify.webhooks import Webhook, robot_for, scrub_keys
 
 _KEPT_S = 3600.0
 
@@ -63,7 +63,7 @@ class AlertDispatcher:
 
     def __init__(self, environment: Mapping[str, str], say: Callable[[str], None]) -> None:
         self._environment = environment
-        self._language = spoken()  # here, because other threads do not see --lang
+        self._language = current_language()  # here, because other threads do not see --lang
         self._log = say
         self._logged: set[str] = set()
         self._channels: dict[tuple[str, str], _Channel] = {}
@@ -150,7 +150,7 @@ class AlertDispatcher:
                 found.append(replace(box, root=str(run.journal.run.path.absolute().parent)))
         return found
 
-    def _send(self, channel: _Channel, planned: Deliver, bot: Robot, now: float) -> None:
+    def _send(self, channel: _Channel, planned: Deliver, bot: Webhook, now: float) -> None:
         """First the intent in each journal, then the effect. A run whose journal does not take it waits."""
         parts = {
             (run_id, receiver): ids
@@ -161,7 +161,7 @@ class AlertDispatcher:
             return
         channel.sent_at.add(now)
         channel.tried_at = now
-        message = Letter(
+        message = AlertText(
             text=planned.text,
             mentions=planned.mentions,
             title=planned.title,
@@ -185,7 +185,7 @@ class AlertDispatcher:
                 service=receiver.service,
                 reason=answer.reason,
             )
-            if fate is Fate.SENT:
+            if fate is DeliveryResult.SENT:
                 channel.delivered_at.add(channel.tried_at)
                 self._write(run_id, ev.AlertDelivered(id=ids[0], also=ids[1:], receiver=name))
                 self._logged.discard(receiver.name)
@@ -196,7 +196,7 @@ class AlertDispatcher:
                 receiver=name,
                 errcode=answer.status if answer.errcode is None else answer.errcode,
                 reason=answer.reason,
-                permanent=fate is Fate.DROP,
+                permanent=fate is DeliveryResult.DROP,
             )
             self._write(run_id, failed)
             self._log_once(
@@ -251,7 +251,7 @@ class AlertDispatcher:
             self._log(text)
 
 
-def _post(bot: Robot, message: Letter, answer: futures.Future[Answer]) -> None:
+def _post(bot: Webhook, message: AlertText, answer: futures.Future[Answer]) -> None:
     """In a thread, so that a slow webhook never delays the supervisor."""
     try:
         answer.set_result(bot.send(message))

@@ -23,7 +23,7 @@ logging.getLogger("urllib3").setLevel(logging.WARNING)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Letter:
+class AlertText:
     """What a message says, whatever the robot: each adapter takes what its service can show."""
 
     text: str
@@ -48,7 +48,7 @@ class Answer:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Call:
+class HttpRequest:
     """One request. `secrets` are scrubbed from every reason; `proxy` "" leaves it to the environment."""
 
     url: str
@@ -68,7 +68,7 @@ def scrub(text: str, secrets: tuple[str, ...]) -> str:
     return text
 
 
-def send(call: Call, understand: Callable[[int, bytes], Answer]) -> Answer:
+def send(call: HttpRequest, understand: Callable[[int, bytes], Answer]) -> Answer:
     """Post the body (without one: GET) and have the answer understood."""
     try:
         status, data = _exchange(call)
@@ -89,7 +89,7 @@ def by_status(status: int, data: bytes) -> Answer:
     )
 
 
-def _exchange(call: Call) -> tuple[int, bytes]:
+def _exchange(call: HttpRequest) -> tuple[int, bytes]:
     with requests.Session() as session:
         # The environment's proxy never stands between us and this machine, whatever NO_PROXY says.
         session.trust_env = not call.proxy and urlsplit(call.url).hostname not in _LOCAL

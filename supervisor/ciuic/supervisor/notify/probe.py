@@ -10,8 +10,8 @@ from typing_extensions import TypedDict
 from ciuic.config.receivers import in_effect
 from ciuic.config.sections.alerts import Receiver
 from ciuic.messages import Message, code_of, localize, text
-from ciuic.supervisor.core.alerting.providers import Fate, classify
-from ciuic.supervisor.notify.http import Letter
+from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
+from ciuic.supervisor.notify.http import AlertText
 from ciuic.supervisor.notify.webhooks import robot_for
 
 # (service, its error code) -> message code of the fix.
@@ -69,8 +69,8 @@ def _try(receiver: Receiver, environment: Mapping[str, str], lang: str) -> Trial
             hint = localize(Message("alert_test.install_extra"), lang)
         return Trial(receiver=receiver.name, delivered=False, reason=robot.problem, hint=hint)
     body = receiver.keyword + text("alert_test.message", receiver.language, host=os.uname().nodename)
-    answer = robot.send(Letter(text=body, title=body, mentions=tuple(receiver.mention)))
-    good = classify(answer.errcode, answer.status, service=receiver.service) is Fate.SENT
+    answer = robot.send(AlertText(text=body, title=body, mentions=tuple(receiver.mention)))
+    good = classify(answer.errcode, answer.status, service=receiver.service) is DeliveryResult.SENT
     hint = "" if good else localize(_hint(receiver, answer.status, answer.errcode or 0), lang)
     return Trial(receiver=receiver.name, delivered=good, reason=answer.reason, hint=hint)
 

@@ -13,13 +13,22 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from ciuic.config.receivers import AppriseUrl, urls
-from ciuic.config.sections.alerts import _VARIABLES, Receiver, WeCom
+from ciuic.config.sections.alerts import VARIABLES, Receiver, WeCom
 from ciuic.messages import Message, join
 from ciuic.supervisor.core.alerting.command import cut_before_command
-from ciuic.supervisor.core.alerting.providers import _DINGTALK_QUOTA, SERVICES
+from ciuic.supervisor.core.alerting.providers import DINGTALK_QUOTA, SERVICES
 from ciuic.supervisor.core.messages.truncate import truncation_note
 from ciuic.supervisor.notify.apprise import notify
-from ciuic.supervisor.notify.http import HIDDEN, TIMEOUT_S, Answer, Call, Letter, by_status, scrub, send
+from ciuic.supervisor.notify.http import (
+    HIDDEN,
+    TIMEOUT_S,
+    AlertText,
+    Answer,
+    HttpRequest,
+    by_status,
+    scrub,
+    send,
+)
 from ciuic.system.installation import missing_extra
 
 # `<at …>` is Feishu's, `<@id>` WeCom's and Slack's, `<!channel>` Slack's; many chats also act on a plain `@name`.
@@ -34,7 +43,7 @@ def without_mentions(text: str) -> str:
     return _MENTION.sub(lambda match: _FULL_WIDTH[match[0]], text)
 
 
-class Robot(ABC):
+class Webhook(ABC):
     """One robot's address, its key read from the environment. `repr` and every reason are free of the key."""
 
     def __init__(self, receiver: Receiver, environment: Mapping[str, str]) -> None:
@@ -52,7 +61,7 @@ class Robot(ABC):
         """The key itself, "" when the variable holds none."""
 
     @abstractmethod
-    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         """One message, cut to the published limit. Never raises for what a network can do."""
 
     @property
@@ -60,7 +69,7 @@ class Robot(ABC):
         """Why nothing can be sent, "" when it can be tried."""
         if not self._value:
             default = self.receiver.model_copy(update={"language": "zh"}) == WeCom()
-            anyone = Message("notify.any_variable", names=join(_VARIABLES, "list"))
+            anyone = Message("notify.any_variable", names=join(VARIABLES, "list"))
             return Message("notify.set_variable", name=anyone if default else self.receiver.key_env)
         if self.receiver.secret_env and not self._secret:
             return Message("notify.set_variable", name=self.receiver.secret_env)
@@ -74,8 +83,8 @@ class Robot(ABC):
         keep = not own or self.receiver.base_url != default
         return (self.receiver.base_url if keep else f"{parts.scheme}://{parts.netloc}").rstrip("/")
 
-    def _call(self, url: str, body: Mapping[str, Any], timeout_s: float, **more: Any) -> Call:
-        return Call(
+    def _call(self, url: str, body: Mapping[str, Any], timeout_s: float, **more: Any) -> HttpRequest:
+        return HttpRequest(
             url=url,
             body=body,
             proxy=self.receiver.proxy,
@@ -91,12 +100,12 @@ class Robot(ABC):
         return cut_before_command(text, SERVICES[self.receiver.service].text_bytes, note)
 
 
-class WeComRobot(Robot):
+class WeComWebhook(Webhook):
     @property
     def _key(self) -> str:
         return _from_query(self._value, "key")
 
-    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         content: dict[str, Any] = {"content": self._cut(letter.text)}
         if letter.mentions:
             content["mentioned_list"] = list(letter.mentions)
@@ -109,7 +118,7 @@ class WeComRobot(Robot):
         )
 
 
-class FeishuRobot(Robot):
+class FeishuWebhook(Webhook):
     r"""Signature: the key of the HMAC is "timestamp\nsecret", and the message is empty (seconds)."""
 
     @property
@@ -118,7 +127,7 @@ class FeishuRobot(Robot):
             return _plain(self._value)
         return urlsplit(self._value).path.rpartition("/hook/")[2].strip("/")
 
-    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         names = {"@all": "all"}
         marks = "".join(f'<at user_id="{names.get(name, name)}"></at>' for name in letter.mentions)
         body: dict[str, Any] = {"msg_type": "text", "content": {"text": self._cut(letter.text) + marks}}
@@ -130,14 +139,14 @@ class FeishuRobot(Robot):
         return send(self._call(url, body, timeout_s), _errcode("code", "msg"))
 
 
-class DingTalkRobot(Robot):
+class DingTalkWebhook(Webhook):
     r"""Signature: the key of the HMAC is the secret, the message "timestamp\nsecret" (milliseconds)."""
 
     @property
     def _key(self) -> str:
         return _from_query(self._value, "access_token")
 
-    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         people = [name for name in letter.mentions if name != "@all"]
         # A person is only mentioned whose mark stands in the text.
         marks = "".join(f" @{name}" for name in people)
@@ -157,19 +166,19 @@ class DingTalkRobot(Robot):
             params |= {"timestamp": stamp, "sign": base64.b64encode(digest.digest()).decode()}
         url = f"{self._base()}/robot/send"
         answer = send(self._call(url, body, timeout_s, params=params), _errcode("errcode", "errmsg"))
-        if answer.errcode == _DINGTALK_QUOTA:
+        if answer.errcode == DINGTALK_QUOTA:
             return replace(answer, reason=join([Message("notify.dingtalk_quota"), answer.reason], "colon"))
         return answer
 
 
-class WebhookRobot(Robot):
+class GenericWebhook(Webhook):
     """The whole URL is the key. A secret goes out as a bearer token. HTTP 2xx is "taken"."""
 
     @property
     def _key(self) -> str:
         return self._value if self._value.startswith(("http://", "https://")) else ""
 
-    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         body = {
             "version": 1,
             "source": "ciuic",
@@ -184,7 +193,7 @@ class WebhookRobot(Robot):
         return send(self._call(self._key, body, timeout_s, headers=headers), by_status)
 
 
-class _AppriseRobot(Robot):
+class _AppriseWebhook(Webhook):
     """The key is one of the URLs in the variable."""
 
     @property
@@ -196,21 +205,21 @@ class _AppriseRobot(Robot):
     def problem(self) -> str:
         return super().problem or missing_extra("apprise")
 
-    def send(self, letter: Letter, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         del timeout_s  # the URL's own `cto` and `rto` apply
         return notify(self._key, self._cut(letter.text), letter.severity)
 
 
-_ROBOTS: Mapping[str, type[Robot]] = {
-    "wecom": WeComRobot,
-    "feishu": FeishuRobot,
-    "dingtalk": DingTalkRobot,
-    "webhook": WebhookRobot,
-    "apprise": _AppriseRobot,
+_ROBOTS: Mapping[str, type[Webhook]] = {
+    "wecom": WeComWebhook,
+    "feishu": FeishuWebhook,
+    "dingtalk": DingTalkWebhook,
+    "webhook": GenericWebhook,
+    "apprise": _AppriseWebhook,
 }
 
 
-def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Robot:
+def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Webhook:
     """The receiver's robot with its key from the environment, which is read now and kept by the robot only."""
     return _ROBOTS[receiver.service](receiver, environment)
 

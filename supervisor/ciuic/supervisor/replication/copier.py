@@ -19,7 +19,7 @@ from ciuic.replicas.target import Kind, open_store, settings_of
 from ciuic.supervisor.replication.saves import described, pinned, retained
 from ciuic.supervisor.replication.send import Sender, prune
 from ciuic_hook.shared.run_name import unique_name
-from ciuic_hook.shared.saves.ledger import Entry, EntryReader, of_kind, trusted_saves
+from ciuic_hook.shared.saves.ledger import EntryReader, LedgerEntry, of_kind, trusted_saves
 from ciuic_hook.shared.saves.ledger import Kind as EntryKind
 
 _ANY = (1 << 62, 0)  # later than every generation
@@ -86,7 +86,7 @@ class Copier:
         )
         return self._tidy(store, source)
 
-    def _send(self, store: Store, source: Checkpoint | Entry, entries: list[Entry]) -> Checkpoint:
+    def _send(self, store: Store, source: Checkpoint | LedgerEntry, entries: list[LedgerEntry]) -> Checkpoint:
         if isinstance(source, Checkpoint):
             self._say(sending=source.path.name, sent=0, total=source.manifest.size if source.manifest else 0)
             self._sender(store).send(source)
@@ -104,7 +104,7 @@ class Copier:
         pace = Pace(rate, clock=self._clocks.monotonic, wait=self._clocks.wait)
         return Sender(store=store, pace=pace, guard=self._guard, moved=self._moved)
 
-    def _tidy(self, store: Store, source: Checkpoint | Entry) -> bool:
+    def _tidy(self, store: Store, source: Checkpoint | LedgerEntry) -> bool:
         """Retention there. What cannot be removed is shown, and tried again with the next copy."""
         resumes = read_resumes(self._run)
 
@@ -114,7 +114,7 @@ class Copier:
 
         keep = self._settings.keep_last
         try:
-            if isinstance(source, Entry):
+            if isinstance(source, LedgerEntry):
                 kept = retained(self._run, store, EntryReader(str(self._run.saves)).read(), source, keep)
                 prune(store, keep=len(kept), counts=kept.__contains__, guard=self._guard)
             else:

@@ -12,12 +12,12 @@ from ciuic.messages import Message
 from ciuic.replicas.saves import Fact, Origin, age, command_digest, copies_in, copy_name, counts
 from ciuic.replicas.store import Store, StoreError, Trouble
 from ciuic_hook.shared.run_name import unique_name
-from ciuic_hook.shared.saves.ledger import Entry, Kind, trusted_saves
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, trusted_saves
 from ciuic_hook.shared.saves.protection import Protection, damaged
 
 
 @contextlib.contextmanager
-def pinned(run: RunDir, save: Entry, holder: str) -> Iterator[Path]:
+def pinned(run: RunDir, save: LedgerEntry, holder: str) -> Iterator[Path]:
     """A directory with the files of `save`, as links of our own: the program's next save removes the others."""
     protection, pin = Protection(str(run.path)), replace(save, training=holder)
     place = protection._intact(save) or save.folder  # noqa: SLF001
@@ -31,7 +31,9 @@ def pinned(run: RunDir, save: Entry, holder: str) -> Iterator[Path]:
         protection.release(holder, [save.folder])
 
 
-def described(run: RunDir, config: RunConfig, entries: list[Entry], save: Entry, place: Path) -> Checkpoint:
+def described(
+    run: RunDir, config: RunConfig, entries: list[LedgerEntry], save: LedgerEntry, place: Path
+) -> Checkpoint:
     """The files in `place` with a manifest. Raises StoreError unless they are those that were recorded."""
     names = [] if damaged(save, str(place)) else sorted(save.files)
     shards = [Shard(path=name, size=save.files[name][0], xxh3=digest_file(place / name)) for name in names]
@@ -72,12 +74,12 @@ def described(run: RunDir, config: RunConfig, entries: list[Entry], save: Entry,
     )
 
 
-def retained(run: RunDir, store: Store, entries: list[Entry], save: Entry, keep: int) -> set[str]:
+def retained(run: RunDir, store: Store, entries: list[LedgerEntry], save: LedgerEntry, keep: int) -> set[str]:
     """The newest copies, and one no newer than the oldest protected checkpoint: later ones may yet prove NaN."""
     good = [name for name in copies_in(store) if counts(name, entries, save) and store.manifest(name)]
     finite = next(filter(Protection(str(run.path)).find, trusted_saves(entries, save.training)), save)
     return {*good[:keep], *[name for name in good if age(name) <= age(copy_name(finite))][:1]}
 
 
-def _fact(entry: Entry) -> Fact:
+def _fact(entry: LedgerEntry) -> Fact:
     return Fact.model_validate({**asdict(entry), "kind": entry.kind.value})

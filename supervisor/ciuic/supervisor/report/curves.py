@@ -152,7 +152,7 @@ class GrowingCurves:
         """The journal may lack a generation that began without a supervisor."""
         return read_resumes(self._run)
 
-    def look(self, history: History, most: float = _AT_ONCE) -> Curves:
+    def poll(self, history: History, most: float = _AT_ONCE) -> Curves:
         """Everything that was read so far, after reading about `most` more bytes.
 
         Raises:

@@ -12,7 +12,7 @@ from typing import Any
 from ciuic.config.schedule import INNER
 from ciuic.messages import Message, localize, text
 from ciuic.states import RunState
-from ciuic.supervisor.core.detect.causes import _telling
+from ciuic.supervisor.core.detect.causes import telling
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.messages.truncate import duration
 from ciuic.supervisor.core.model.condition import URGENT
@@ -350,7 +350,7 @@ def _failure(item: Facts, language: str) -> str:
 def _why(attempt: Facts, item: Facts, told: Collection[str], language: str) -> Markup:
     """Why it was started (but for a failure that is `told` in its own row), why it failed, and what is known about that."""
     started = item.get("reason") or (attempt["reason"] if item.get("number", 1) == 1 else "")
-    lines = [*item.get("digest", {}).get(language, "").splitlines(), *_telling(item.get("lines", []))]
+    lines = [*item.get("digest", {}).get(language, "").splitlines(), *telling(item.get("lines", []))]
     return join(
         el("div", started, class_="dim") if started and started not in told else None,
         el("div", item["recovery"], class_="dim") if item.get("recovery") else None,
@@ -437,12 +437,15 @@ def _table(
     if not rows:
         return Markup("")
 
-    def look(column: int) -> str:
+    def css_class(column: int) -> str:
         return "n" if column in numbers else "t" if column == prose else "w" if column == 0 else ""
 
     head = el(
         "tr",
-        *(el("th", text(f"report.{title}", language), class_=look(at)) for at, title in enumerate(titles)),
+        *(
+            el("th", text(f"report.{title}", language), class_=css_class(at))
+            for at, title in enumerate(titles)
+        ),
     )
 
     def title(column: int) -> str | None:
@@ -453,7 +456,7 @@ def _table(
         return el(
             "tr",
             *(
-                el("td", "" if cell is None else cell, class_=look(at), data_title=title(at))
+                el("td", "" if cell is None else cell, class_=css_class(at), data_title=title(at))
                 for at, cell in enumerate(row)
             ),
         )

@@ -18,7 +18,7 @@ from ciuic.supervisor.adapters.leadership import OvertakenError, current_holder
 from ciuic.supervisor.core.messages.events import user
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.policy.terminate import FORCE_S
-from ciuic.supervisor.service.client import Outcome, _user_name, await_answer, check_owner, send
+from ciuic.supervisor.service.client import Outcome, await_answer, check_owner, send, user_name
 from ciuic.supervisor.service.relocation import describe, original_in_use, running_jobs, take_over
 from ciuic.system.errors import plainly
 
@@ -63,7 +63,7 @@ def _cancel_by_request(
         return _unrecorded() if jobs.end() else jobs.failure()
     if answer.ok:
         return answer if jobs.end() else jobs.failure()
-    return _unrecorded() if answer.open and not jobs.look() else jobs.failure(answer.text)
+    return _unrecorded() if answer.open and not jobs.poll() else jobs.failure(answer.text)
 
 
 def _observed_only(run: RunDir) -> bool:
@@ -80,7 +80,7 @@ def _unrecorded() -> Outcome:
 def _cancel_moved(run: RunDir, location: Location, jobs: "_Jobs") -> Outcome:
     if not jobs.end():
         return jobs.failure()
-    reason = Message("request.cancelled_by", by=user(_user_name()))
+    reason = Message("request.cancelled_by", by=user(user_name()))
     try:
         take_over(run, location, RunState.CANCELLED, reason)
     except (OSError, ConfigError) as error:  # no supervisor restarts a moved run
@@ -116,7 +116,7 @@ class _Jobs:
     def elapsed_s(self) -> float:
         return time.monotonic() - self._started
 
-    def look(self) -> list[LiveJob]:
+    def poll(self) -> list[LiveJob]:
         self.live = running_jobs(self._run)
         return self.live
 
@@ -130,7 +130,7 @@ class _Jobs:
 
     def end(self) -> bool:
         """Whether all are gone before the time is up."""
-        while self.look():
+        while self.poll():
             self.signal()
             if time.monotonic() >= self._deadline or all(item.host for item in self.live):
                 return False
@@ -138,7 +138,7 @@ class _Jobs:
         return True
 
     def failure(self, reason: str = "") -> Outcome:
-        left = self.live or self.look()
+        left = self.live or self.poll()
         return Outcome(
             ok=False,
             text=join([reason, Message("cancel.not_ended", jobs=describe(left, self._run)) if left else ""]),
@@ -157,7 +157,7 @@ class _Fallback:
         jobs = self._jobs
         if jobs.elapsed_s < self._due_s:
             return None
-        live = jobs.look()
+        live = jobs.poll()
         jobs.signal()
         self._due_s = jobs.elapsed_s + 4 * _POLL_S
         if live:

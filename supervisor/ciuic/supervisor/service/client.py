@@ -31,7 +31,7 @@ from ciuic.supervisor.core.messages.translation import translate_answer
 from ciuic.supervisor.core.policy.commands.silences import heard
 from ciuic.supervisor.notify.http import TIMEOUT_S
 from ciuic.supervisor.service.daemon import make_world
-from ciuic.supervisor.service.reconcile import Supervision
+from ciuic.supervisor.service.reconcile import RunReconciler
 from ciuic.supervisor.service.takeover import Takeover
 from ciuic.system.files import FileLock, lock_is_held
 from ciuic_hook.shared.saves.ownership import owner_of
@@ -82,12 +82,12 @@ def check_owner(run: RunDir, kind: RequestKind) -> None:
 
 def send(run: RunDir, kind: RequestKind, args: Mapping[str, Any] | None = None) -> str:
     """Write a request and return its id."""
-    request = Request(id=new_id(time.time()), kind=kind, by=_user_name(), args=args or {})
+    request = Request(id=new_id(time.time()), kind=kind, by=user_name(), args=args or {})
     write_request(run, request)
     return request.id
 
 
-def _user_name() -> str:
+def user_name() -> str:
     try:
         return getpass.getuser()
     except (KeyError, OSError):  # a container may run as a uid that its image does not know
@@ -110,7 +110,7 @@ def await_answer(
     deadline = time.monotonic() + wait_s
     with telling(say, Message(f"request.await_{_waited_for(run, kind)}", seconds=wait_s)):
         outcome = _outcome(root, run, kind, watch, deadline, say)
-    watch.look()  # with no time to wait, the journal has not been read yet
+    watch.poll()  # with no time to wait, the journal has not been read yet
     unanswered = Message("request.unanswered", seconds=wait_s, id=request_id, state=watch.where)
     return outcome or Outcome(ok=False, text=unanswered, open=True)
 
@@ -128,7 +128,7 @@ def _outcome(
 ) -> Outcome | None:
     """The answer to the request, whoever gives it; None when the time is up."""
     while time.monotonic() < deadline:
-        if outcome := watch.look() or watch.meanwhile(watch.history):
+        if outcome := watch.poll() or watch.meanwhile(watch.history):
             return outcome
         if not (lock_is_held(root.supervisor(os.getuid()).lock) or current_holder(root)):
             try:
@@ -165,8 +165,8 @@ def _ourselves(
     say(Message("request.no_supervisor"))
     logged: list[str] = []  # in one iteration; a refusal is printed without them
     own = has_own_supervisor(run)  # its jobs start where its command runs, which may not be here
-    world = replace(make_world(leadership, logged.append), dedicated=own, submits=not own)
-    supervision, takeover = Supervision(run, world), None
+    services = replace(make_world(leadership, logged.append), dedicated=own, submits=not own)
+    supervision, takeover = RunReconciler(run, services), None
     try:
         while time.monotonic() < deadline:
             leadership.check()
@@ -176,7 +176,7 @@ def _ourselves(
                     takeover = takeover or Takeover(run)
                     takeover.poll(watch.history)
             supervision.tick()
-            done = watch.look()
+            done = watch.poll()
             if done is not None and not done.ok:
                 logged.clear()
             while logged:
@@ -188,16 +188,16 @@ def _ourselves(
             time.sleep(max(_POLL_S, min(1.0, supervision.due_at - time.monotonic())))
         pending = aside(Message("request.timed_out"), _unheard(supervision))
         text = Message("request.outcome_and_state", outcome=pending, state=watch.where)
-        return Outcome(ok=False, text=text, open=watch.look() is None)
+        return Outcome(ok=False, text=text, open=watch.poll() is None)
     finally:
-        world.alerts.wait(TIMEOUT_S + 1)
+        services.alerts.wait(TIMEOUT_S + 1)
         supervision.release()
         leadership.release()
         for line in logged:
             say(line)
 
 
-def _unheard(supervision: Supervision) -> str:
+def _unheard(supervision: RunReconciler) -> str:
     """Why the job state is unavailable; empty if it is known."""
     job = supervision.shown.observation.job if supervision.shown else None
     return job.reason if job and job.state is JobState.UNKNOWN else ""
@@ -213,7 +213,7 @@ class _Watch:
         self._done: RequestDone | None = None
         self._digests: Mapping[str, str] = {}
 
-    def look(self) -> Outcome | None:
+    def poll(self) -> Outcome | None:
         """The answer, with the digest that was made for it."""
         events = self._reader.new()
         self.history = fold(events, self.history)

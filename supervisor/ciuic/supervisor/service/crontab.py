@@ -11,8 +11,8 @@ from pathlib import Path
 from ciuic.formats import privacy
 from ciuic.formats.layout import Root
 from ciuic.messages import Message
-from ciuic.messages.language import spoken
-from ciuic.supervisor.service.unit import NAME, UnitError, _slurm_variables, _user_config
+from ciuic.messages.language import current_language
+from ciuic.supervisor.service.unit import NAME, UnitError, slurm_variables, user_config
 from ciuic.system import files
 from ciuic.system.installation import module_command
 
@@ -46,7 +46,7 @@ class Crontab:
 
     @property
     def script(self) -> Path:
-        return _user_config().absolute() / f"ciuic/supervisor-{self.program}.sh"
+        return user_config().absolute() / f"ciuic/supervisor-{self.program}.sh"
 
     @property
     def secrets(self) -> Path:
@@ -91,8 +91,8 @@ class Crontab:
             "HOME": Path.home(),
             "USER": user,
             "LOGNAME": user,
-            "CIUIC_LANG": spoken(),
-            **_slurm_variables(),
+            "CIUIC_LANG": current_language(),
+            **slurm_variables(),
         }
         variables["LD_LIBRARY_PATH"] = os.environ.get("LD_LIBRARY_PATH", "")  # a module's Python may need it
         start = module_command(

@@ -20,10 +20,10 @@ from ciuic.supervisor.notify.deadman import Ping
 from ciuic.supervisor.notify.dispatcher import AlertDispatcher
 from ciuic.supervisor.notify.http import TIMEOUT_S
 from ciuic.supervisor.service.deleted import DeletedRuns
-from ciuic.supervisor.service.reconcile import Supervision, World
+from ciuic.supervisor.service.reconcile import RunReconciler, SharedServices
 from ciuic.supervisor.service.signals import StopSignal
 from ciuic.supervisor.service.systemd import Notifier
-from ciuic.supervisor.service.thread_pool import Lanes, Turn
+from ciuic.supervisor.service.thread_pool import RoundPool, Turn
 from ciuic.supervisor.view.last_poll import RunSeen
 from ciuic.system import nfs
 from ciuic.system.installation import package_version
@@ -89,25 +89,25 @@ class Daemon:
         self._options = options
         self._notify = Notifier()
         self._ready = False
-        self._runs: dict[str, Supervision] = {}
+        self._runs: dict[str, RunReconciler] = {}
         self._discovered_at: float | None = None
         self._turn = Turn()
-        self._lanes = Lanes(self._turn, _PATIENCE_S)
+        self._lanes = RoundPool(self._turn, _PATIENCE_S)
         self._probes = 0
         self._costs: dict[str, float] = {}  # run → processor time of a round, smoothed
         # Runs whose round does not come back → since when (monotonic), and whether that was told.
         self._late: dict[str, tuple[float, bool]] = {}
         self._ping = Ping(os.environ, options.ping_s, say, clocks.monotonic)
-        self._world = make_world(
+        self._services = make_world(
             leadership, say, lambda: [run.history for run in self._runs.values()], self._turn, clocks
         )
-        self._deleted = DeletedRuns(self._world.alerts, clocks.wall, self._world.say)
+        self._deleted = DeletedRuns(self._services.alerts, clocks.wall, self._services.say)
         self._exporter = _exporter(root, self._seen, options.metrics_port) if options.metrics_port else None
         self._page = _page(options.page, root, self._seen, say) if options.page else None
 
     def run(self) -> int:
         """Until told to stop (0), or overtaken by another supervisor (1)."""
-        self._world.say(
+        self._services.say(
             Message("daemon.started", root=self._root.path, epoch=self._leadership.epoch, pid=os.getpid())
         )
         began = self._now()
@@ -124,7 +124,7 @@ class Daemon:
                     self._sleep(stop)
                 self._end()
         except OvertakenError as error:
-            self._world.say(str(error))
+            self._services.say(str(error))
             self._report_lost_root()
             return 1
         finally:
@@ -137,7 +137,7 @@ class Daemon:
             return
         time.sleep(_DISCOVER_S)
         for name, supervision in list(self._runs.items()):
-            self._world.alerts.leave(name)
+            self._services.alerts.leave(name)
             if not nfs.exists(supervision.run.config):
                 self._drop(name)
         deadline = self._now() + TIMEOUT_S
@@ -160,7 +160,7 @@ class Daemon:
         if self._exporter is not None:
             self._exporter.round(self._now() - began)
         if self._page is not None:
-            self._page.painter.ticked()
+            self._page.publisher.ticked()
 
     def _seen(self) -> list[RunSeen]:
         return [
@@ -183,7 +183,7 @@ class Daemon:
         broken = any(supervision.broken for supervision in self._runs.values())
         self._ping.beat(healthy=not (silent or broken))
 
-    def _paced_round(self, name: str, supervision: Supervision) -> None:
+    def _paced_round(self, name: str, supervision: RunReconciler) -> None:
         """All rounds together take no more than their share of a core: with more to see, they come less often."""
         began = time.thread_time()  # of this round's own thread, also where it was left behind
         supervision.tick()
@@ -202,12 +202,12 @@ class Daemon:
         for name in set(self._late) - late:
             since, told = self._late.pop(name)
             if told:
-                self._world.say(Message("daemon.unblocked", run=name, seconds=now - since))
+                self._services.say(Message("daemon.unblocked", run=name, seconds=now - since))
         for name in late:
             since, told = self._late.setdefault(name, (now - _PATIENCE_S, False))
             if not told and now - since >= _TELL_LATE_S:
                 self._late[name] = (since, True)
-                self._world.say(Message("daemon.blocked", run=name, seconds=now - since))
+                self._services.say(Message("daemon.blocked", run=name, seconds=now - since))
 
     def _tell(self, elapsed_s: float) -> None:
         """How we are; ready once every run had a complete look (one that cannot have it does not keep us for long)."""
@@ -228,11 +228,11 @@ class Daemon:
     def _reload(self) -> None:
         """Take up every run afresh: configuration, journal, observer. No job is touched, and the root stays ours."""
         self._notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
-        self._world.alerts.wait(TIMEOUT_S + 1)
+        self._services.alerts.wait(TIMEOUT_S + 1)
         for name in [name for name in self._runs if name not in self._lanes.late]:
             self._runs.pop(name).release()
         self._discovered_at, self._ready = None, False
-        self._world.say(Message("daemon.reloading"))
+        self._services.say(Message("daemon.reloading"))
 
     def _discover(self) -> None:
         now = self._now()
@@ -244,7 +244,7 @@ class Daemon:
             self._drop(name)
         for name, run in found.items():
             if name not in self._runs:
-                self._runs[name] = Supervision(run, self._world)
+                self._runs[name] = RunReconciler(run, self._services)
 
     def _listed(self) -> list[RunDir]:
         return runs_under(self._root)
@@ -274,7 +274,7 @@ class Daemon:
         """A run whose round has not come back is not done: a submission on a busy machine takes longer than a round."""
         runs = self._runs.values()
         if self._options.once:
-            done = not self._late and not self._world.alerts.busy and all(run.looked for run in runs)
+            done = not self._late and not self._services.alerts.busy and all(run.looked for run in runs)
             return done or elapsed_s > _ONCE_LIMIT_S
         if self._options.until_done:
             return not (self._late or self._deleted.pending) and all(
@@ -286,15 +286,15 @@ class Daemon:
         """Record what is still on its way, let go of every run. No job is touched."""
         self._notify("STOPPING=1")
         last_line = self._results() if self._options.until_done else ""
-        self._world.alerts.wait(TIMEOUT_S + 1)
+        self._services.alerts.wait(TIMEOUT_S + 1)
         self._lanes.close()
         for name, supervision in self._runs.items():
             if name not in self._lanes.late:  # what hangs ends with this process, and its locks with it
                 supervision.release()
-        self._world.watcher.close()
+        self._services.watcher.close()
         if self._page is not None:
             self._page.close()
-        self._world.say(last_line or Message("daemon.exiting"))
+        self._services.say(last_line or Message("daemon.exiting"))
 
     def _results(self) -> str:
         """How the runs have ended; "" unless all have."""
@@ -329,11 +329,11 @@ def _page(
     Raises:
         OSError: the port is taken, or the address is not this machine's.
     """
-    from ciuic.supervisor.dashboard.publisher import Painter  # noqa: PLC0415
+    from ciuic.supervisor.dashboard.publisher import DashboardPublisher  # noqa: PLC0415
     from ciuic.supervisor.dashboard.server import Server  # noqa: PLC0415
 
     try:
-        page = Server(place, Painter(root, runs, say))
+        page = Server(place, DashboardPublisher(root, runs, say))
     except OSError as error:
         raise OSError(f"--page-host {place.host} --page-port {place.port}: {error}") from error
     say(Message("daemon.page", url=place.url, source=place.source))
@@ -346,17 +346,17 @@ def make_world(
     histories: Callable[[], Iterable[History]] = tuple,
     turn: Turn | None = None,
     clocks: Clocks = Clocks(),
-) -> World:
+) -> SharedServices:
     """What the supervisions of one process share."""
     alerts = AlertDispatcher(os.environ, say)
-    return World(
+    return SharedServices(
         leadership=leadership,
         queues=Queues(clocks.monotonic),
         alerts=alerts,
         say=lambda text: say(alerts.scrub(text)),
         clock=clocks.wall,
         monotonic=clocks.monotonic,
-        regain=turn.regain if turn is not None else lambda: None,
+        reacquire_turn=turn.reacquire_turn if turn is not None else lambda: None,
         version=package_version(),
         histories=histories,
     )

@@ -13,7 +13,7 @@ from ciuic.supervisor.adapters.runs import match_ids
 from ciuic.supervisor.core.alerting.alert import build_alert
 from ciuic.supervisor.core.policy.terminate import FORCE_S
 from ciuic.supervisor.notify.dispatcher import AlertDispatcher
-from ciuic.supervisor.service.full_disk import _tell
+from ciuic.supervisor.service.full_disk import tell
 
 _POLL_S = 1.0
 
@@ -35,7 +35,7 @@ class DeletedRuns:
         journal, title = MemoryJournal(run, history, self._clock), Message("removal.alert_title")
         lines = [Message("removal.job_runs", name=run.run_id)]
         alert = build_alert(history, key="deleted", severity="critical", title=title, lines=lines)
-        _tell(journal, config, alert)
+        tell(journal, config, alert)
         self.pending.append((journal, config))
 
     def deliver(self) -> None:

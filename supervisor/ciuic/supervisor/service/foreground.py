@@ -22,9 +22,9 @@ from ciuic.formats.journal.replay import fold
 from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.run_id import has_own_supervisor, supervisor_root
 from ciuic.messages import Message
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.supervisor.adapters.leadership import (
-    _WANTED,
+    WANTED,
     AnyLeadership,
     RefusedError,
     current_holder,
@@ -97,7 +97,7 @@ class ForegroundSupervisor:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
-                env={**os.environ, "CIUIC_LANG": spoken()},
+                env={**os.environ, "CIUIC_LANG": current_language()},
                 start_new_session=True,  # the terminal's signals are for the command
             )
 
@@ -116,17 +116,17 @@ class _ForegroundDaemon(Daemon):
         super().__init__(supervisor_root(run), leadership, Options(), say)
         self.gave_way = False
         self._followed, self._ended_s = run, 0.0
-        self._world = replace(self._world, dedicated=has_own_supervisor(run))
+        self._services = replace(self._services, dedicated=has_own_supervisor(run))
 
     def _listed(self) -> list[RunDir]:
-        if not self._world.dedicated:
+        if not self._services.dedicated:
             return super()._listed()
         return [self._followed] if nfs.exists(self._followed.config) else []
 
     def _finished(self, elapsed_s: float) -> bool:
-        self.gave_way = nfs.exists(self._root.supervisor(os.getuid()).path / _WANTED)
+        self.gave_way = nfs.exists(self._root.supervisor(os.getuid()).path / WANTED)
         run = self._runs.get(self._followed.run_id)
-        if self.gave_way or (run and self._world.dedicated and job_elsewhere(run.run, run.history)):
+        if self.gave_way or (run and self._services.dedicated and job_elsewhere(run.run, run.history)):
             return True
         if run is None:
             settled, resting = True, not self._deleted.pending
@@ -151,7 +151,7 @@ def main(run_dir: str) -> int:
     with contextlib.suppress(OSError):
         run.config.stat()
         privacy.make_supervisor_dir(root)
-    say, due_at = line_log(spoken(), _log_of(root)), 0.0
+    say, due_at = line_log(current_language(), _log_of(root)), 0.0
     while nfs.exists(run.config):
         history = fold(journal.new(), history)
         if (due_at and _at_rest(run, history)) or (has_own_supervisor(run) and job_elsewhere(run, history)):

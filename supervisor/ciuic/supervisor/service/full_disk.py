@@ -19,9 +19,9 @@ from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.core.alerting import full_disk
 from ciuic.supervisor.core.alerting.outbox import to_queue
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.notify.dispatcher import AlertDispatcher
-from ciuic.supervisor.view.last_poll import Shown
+from ciuic.supervisor.view.last_poll import PollResult
 
 _PROBE_S = 10.0
 _CALM_S = 30.0  # without a disk error before the all-clear: a failed save frees its space and fills it again
@@ -76,8 +76,8 @@ class DiskWatch:
         self._passed = True
 
     def watch(
-        self, error: OSError, history: History, job: Callable[[RunConfig, History, int], JobLook]
-    ) -> Shown:
+        self, error: OSError, history: History, job: Callable[[RunConfig, History, int], QueueReading]
+    ) -> PollResult:
         """One round without the journal: observe, judge and queue alerts. `history`: as far as it is recorded."""
         self._failed_at = self._monotonic()
         if self._passed:
@@ -89,12 +89,12 @@ class DiskWatch:
         )
         config, journal, problem = outage.config, outage.journal, describe(self._run.path, error)
         if not history.state.final:
-            _tell(
+            tell(
                 journal,
                 config,
                 full_disk.unwritable(journal.history, problem, str(self._run.path), self._clock()),
             )
-        observation = outage.observer.look(
+        observation = outage.observer.poll(
             config, lambda number: job(config, history, number), self._monotonic()
         )
         now = self._clock()
@@ -102,8 +102,8 @@ class DiskWatch:
         # `ciuic cancel` may have ended the job itself.
         cancelling = any(request.kind is RequestKind.CANCEL for request in observation.requests)
         if not history.state.final and not cancelling:
-            _tell(journal, config, full_disk.ended(journal.history, observation, verdict, problem, now))
-        return Shown(
+            tell(journal, config, full_disk.ended(journal.history, observation, verdict, problem, now))
+        return PollResult(
             at=now, observation=observation, verdict=verdict, actions=(), config=config, disk_problem=problem
         )
 
@@ -125,11 +125,11 @@ class DiskWatch:
     def tell_all_clear(self, journal: JournalWriter, config: RunConfig) -> None:
         """Once the disk has taken data for a while."""
         if full_disk.open_key(journal.history) and self._monotonic() - self._failed_at >= _CALM_S:
-            _tell(
+            tell(
                 journal, config, None if journal.history.state.final else full_disk.writable(journal.history)
             )
 
 
-def _tell(journal: EventLog, config: RunConfig, alert: AlertQueued | None) -> None:
+def tell(journal: EventLog, config: RunConfig, alert: AlertQueued | None) -> None:
     if alert is not None and alert.key not in journal.history.open_keys:
         journal.append(to_queue(alert, in_effect(config.alerts.receivers), full_text=config.alerts.full_text))

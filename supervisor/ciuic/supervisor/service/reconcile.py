@@ -43,9 +43,9 @@ from ciuic.supervisor.core.alerting.variables import lost_alerts
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.labels import verdict_label
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.context import Look, launched_ranks, with_recorded_resume
+from ciuic.supervisor.core.model.context import JudgeInput, launched_ranks, with_recorded_resume
 from ciuic.supervisor.core.model.dating import dated
-from ciuic.supervisor.core.model.observation import JobLook, Neighbour, Observation
+from ciuic.supervisor.core.model.observation import Neighbour, Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy import (
@@ -58,7 +58,7 @@ from ciuic.supervisor.core.policy import (
     suspensions,
 )
 from ciuic.supervisor.core.policy import warnings as _warnings
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands import requests
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.guards import allowed, complete, ended, judged, over, wished
@@ -69,7 +69,7 @@ from ciuic.supervisor.notify.dispatcher import AlertDispatcher
 from ciuic.supervisor.notify.webhooks import robot_for
 from ciuic.supervisor.service.full_disk import DiskWatch
 from ciuic.supervisor.view.effective_state import state_seen
-from ciuic.supervisor.view.last_poll import Shown
+from ciuic.supervisor.view.last_poll import PollResult
 from ciuic.supervisor.view.unmanaged import shown_by_files
 from ciuic.system.errors import warning
 from ciuic.system.files import FileLock
@@ -84,7 +84,7 @@ _STORM_REASONS = frozenset({"policy.storm_delay", "policy.storm_busy"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class World:
+class SharedServices:
     """What all runs of one supervisor share. `clock`: UTC seconds; `monotonic`: this process's own clock."""
 
     leadership: AnyLeadership
@@ -94,7 +94,7 @@ class World:
     clock: Callable[[], float]
     monotonic: Callable[[], float]
     watcher: Watcher = field(default_factory=Watcher)
-    regain: Callable[[], None] = lambda: None
+    reacquire_turn: Callable[[], None] = lambda: None
     """Call before using a shared part: reacquires the lock that an iteration loses when it blocks too long."""
     version: str = ""
     histories: Callable[[], Iterable[History]] = tuple  # of all its runs
@@ -118,26 +118,26 @@ class _Managed:
     adopted: int = 0  # the newest ended attempt whose unrecorded checkpoints were looked for
 
 
-class Supervision:
+class RunReconciler:
     """Supervises one run, and holds its lock while there is work to do. `tick` is next due at `due_at` (monotonic)."""
 
-    def __init__(self, run: RunDir, world: World) -> None:
+    def __init__(self, run: RunDir, services: SharedServices) -> None:
         self.run = run
         self.due_at = 0.0
         self.recovering = False  # whether `due_at` is early because a recovery is moving
         self._kills = KillProbe(run)
-        self._seen_at = world.monotonic()
+        self._seen_at = services.monotonic()
         self.looked = False  # whether everything due has been done once, or there is nothing to do
-        self._world = world
+        self._services = services
         self._active: _Managed | None = None
         self._reader = JournalReader(run.journal)
         self._history = History()
         self._last_copies = LastCopies(run)
-        self._lost_job = LostJob(run, world.queues)
-        self._disk = DiskWatch(run, world.alerts, world.clock, world.monotonic)
+        self._lost_job = LostJob(run, services.queues)
+        self._disk = DiskWatch(run, services.alerts, services.clock, services.monotonic)
         self._failures = 0
         self._last_logged = ""
-        self.shown: Shown | None = None  # the last iteration, for the dashboard and the metrics
+        self.shown: PollResult | None = None  # the last iteration, for the dashboard and the metrics
         self._config: RunConfig | None = None  # of a run that is over
         self._onlooker: Observer | None = None
         self._last_known: tuple[RunConfig, History] | None = None  # outlasts a deletion of the directory
@@ -154,7 +154,9 @@ class Supervision:
         if active is None:
             return not self._disk.suspended or ended(self._history)
         history = active.journal.history
-        held = self._world.alerts.held(active.journal, active.config.alerts.receivers, self._world.clock())
+        held = self._services.alerts.held(
+            active.journal, active.config.alerts.receivers, self._services.clock()
+        )
         return ended(history) and held and not active.copying
 
     @property
@@ -182,7 +184,7 @@ class Supervision:
         ranks = launched_ranks(self.shown.observation) if self.shown else 0
         if at is not None and self._kills.killed(*at, ranks):
             # Not at once: workers that were killed together belong in one verdict.
-            self.due_at = min(self.due_at, self._world.monotonic() + SHORTEST_S)
+            self.due_at = min(self.due_at, self._services.monotonic() + SHORTEST_S)
 
     def tick(self) -> None:
         """Run one iteration. An error delays this run and is reported; it never stops other runs."""
@@ -202,17 +204,17 @@ class Supervision:
             return
         self._reload_journal()  # the file may have been replaced
         self._active.copiers.close()
-        self._world.alerts.leave(self.run.run_id)
+        self._services.alerts.leave(self.run.run_id)
         self._active.journal.close()
         self._active.observer.close()
         self._active.lock.release()
         self._active = None
-        self._world.queues.forget(self.run)
+        self._services.queues.forget(self.run)
 
     def _reload_journal(self) -> None:
         self._reader = JournalReader(self.run.journal)
         self._history = fold(self._reader.new())
-        self._lost_job = LostJob(self.run, self._world.queues)
+        self._lost_job = LostJob(self.run, self._services.queues)
 
     def _reconcile_or_watch_disk(self) -> None:
         try:
@@ -221,25 +223,25 @@ class Supervision:
             if not is_disk_error(error):
                 raise
             self.release()
-            self.due_at = self._world.monotonic() + _CHECK_S
+            self.due_at = self._services.monotonic() + _CHECK_S
             self.shown = self._disk.watch(error, self._history, self._job)
             self._log_once(Message("disk.status", problem=self.shown.disk_problem))
-            self._world.regain()
+            self._services.reacquire_turn()
             self._disk.deliver()
             self.looked = not self._disk.delivering
 
     def _reconcile(self) -> None:
         if self._active is None:
-            self.due_at = self._world.monotonic() + _CHECK_S
+            self.due_at = self._services.monotonic() + _CHECK_S
             self._active = self._acquire()
             if self._active is None:
                 return
         active = self._active
-        self.due_at = self._world.monotonic() + active.config.supervisor.tick_s
+        self.due_at = self._services.monotonic() + active.config.supervisor.tick_s
         self._disk.check()
         observation = self._observe(active)
         self._record_events(active, observation)
-        now = self._world.clock()
+        now = self._services.clock()
         verdict = self._judge(active, observation, now)
         if active.complete:
             active.executor.retry_cancel()
@@ -247,8 +249,8 @@ class Supervision:
         self._act(active, observation, verdict, actions)
         self._last_known = active.config, active.journal.history
         self._disk.tell_all_clear(active.journal, active.config)
-        self._world.regain()
-        self._world.alerts.deliver(active.journal, active.config.alerts.receivers, self._world.clock())
+        self._services.reacquire_turn()
+        self._services.alerts.deliver(active.journal, active.config.alerts.receivers, self._services.clock())
         if active.journal.error is not None and is_disk_error(active.journal.error):
             raise active.journal.error
         if self._settled(active):
@@ -261,9 +263,9 @@ class Supervision:
 
     def _shorten_interval(self, active: _Managed) -> None:
         tick_s = active.config.supervisor.tick_s
-        interval_s = tick_interval(active.journal.history, tick_s, self._world.clock())
+        interval_s = tick_interval(active.journal.history, tick_s, self._services.clock())
         self.recovering = interval_s < tick_s
-        self.due_at = min(self.due_at, self._world.monotonic() + interval_s)
+        self.due_at = min(self.due_at, self._services.monotonic() + interval_s)
 
     # --- acquiring the run
 
@@ -279,15 +281,15 @@ class Supervision:
             self._observe_unmanaged()
             return None
         new = not self._history.attempts and not self._lost_job.alive
-        if new and self._world.monotonic() - self._seen_at < _CREATION_S:
+        if new and self._services.monotonic() - self._seen_at < _CREATION_S:
             return None  # `submit` is about to take the lock and submit the first attempt
-        self._world.regain()
-        self._world.leadership.check()
-        if obstacle := self._world.leadership.obstacle:
+        self._services.reacquire_turn()
+        self._services.leadership.check()
+        if obstacle := self._services.leadership.obstacle:
             raise obstacle.with_traceback(None)
         self._disk.check(now=True)
         lock = FileLock(self.run.lock)
-        if not lock.acquire(f"supervisor, pid {os.getpid()}, epoch {self._world.leadership.epoch}\n"):
+        if not lock.acquire(f"supervisor, pid {os.getpid()}, epoch {self._services.leadership.epoch}\n"):
             self._log_once(Message("daemon.locked"))
             return None
         try:
@@ -299,44 +301,44 @@ class Supervision:
 
     def _open(self, lock: FileLock) -> _Managed:
         config = read_resolved(self.run.config)
-        world = self._world
+        services = self._services
         journal = JournalWriter(
             self.run,
-            clock=world.clock,
-            epoch=world.leadership.epoch,
-            guard=world.leadership.check,
+            clock=services.clock,
+            epoch=services.leadership.epoch,
+            guard=services.leadership.check,
             beginning=None
             if self._history.run and self.run.journal.exists()
             else beginning(self.run.run_id, config),
         )
         if config.passed_over:
             known = ", ".join(config.passed_over)
-            world.say(Message("daemon.ignored_settings", run=self.run.run_id, keys=known))
+            services.say(Message("daemon.ignored_settings", run=self.run.run_id, keys=known))
         for problem in journal.problems:
-            world.say(Message("daemon.skipped_line", run=self.run.run_id, problem=problem))
+            services.say(Message("daemon.skipped_line", run=self.run.run_id, problem=problem))
         executor = ActionExecutor(
             journal=journal,
             config=config,
-            queue=world.queues.client(config),
-            clock=world.monotonic,
+            queue=services.queues.client(config),
+            clock=services.monotonic,
             say=self._log,
         )
         try:
-            world.regain()
+            services.reacquire_turn()
             self._disk.resume(journal)
-            world.alerts.join(journal, config.alerts.receivers)
+            services.alerts.join(journal, config.alerts.receivers)
             self._announce(journal, config)
             self._lost_job.adopt(journal, self._log)
         except BaseException:
-            world.alerts.leave(self.run.run_id)
+            services.alerts.leave(self.run.run_id)
             journal.close()
             raise
-        copiers = Copiers(self.run, world.leadership.epoch, config.alerts.secrets, self._log)
+        copiers = Copiers(self.run, services.leadership.epoch, config.alerts.secrets, self._log)
         return _Managed(
             lock=lock,
             config=config,
             journal=journal,
-            observer=Observer(self.run, watcher=world.watcher),
+            observer=Observer(self.run, watcher=services.watcher),
             executor=executor,
             copiers=copiers,
         )
@@ -345,7 +347,7 @@ class Supervision:
         receivers, host = in_effect(config.alerts.receivers), os.uname().nodename
         names = tuple(item.key_env for item in receivers if not robot_for(item, os.environ).problem)
         journal.append(
-            ev.SupervisorStarted(host=host, pid=os.getpid(), version=self._world.version, variables=names)
+            ev.SupervisorStarted(host=host, pid=os.getpid(), version=self._services.version, variables=names)
         )
         if (lost := lost_alerts(journal.history, config)) or "alerts" in journal.history.warnings:
             journal.append(Warned(topic="alerts", reason=lost))
@@ -356,7 +358,7 @@ class Supervision:
         if (owner := owner_of(self.run.path)) != os.getuid():
             return Message("daemon.other_owner", owner=owner, uid=os.getuid())
         self._history = fold(self._reader.new(), self._history)
-        if not self._world.dedicated and has_own_supervisor(self.run):
+        if not self._services.dedicated and has_own_supervisor(self.run):
             return Message("run_id.own_supervisor")
         trouble = self._lost_job.obstacle(self._history)
         return Message("policy.unmanaged", reason=trouble) if trouble else ""
@@ -368,23 +370,23 @@ class Supervision:
         if waiting or self._lost_job.alive or self._disk.suspended:
             return True
         if over(history):
-            if 0 <= self._world.clock() - history.state_at < replication.LINGER_S:
+            if 0 <= self._services.clock() - history.state_at < replication.LINGER_S:
                 self._config = read_resolved(self.run.config)
                 return self._last_copies.missing(self._config) or self._digest_waits(history)
             return self._digest_waits(history)
-        watched = self._world.dedicated or read_resolved(self.run.config).metadata.watched
+        watched = self._services.dedicated or read_resolved(self.run.config).metadata.watched
         if not watched:
             self._log_once(Message("daemon.disabled"))
         return watched
 
     def _digest_waits(self, history: History) -> bool:
         """Whether a run that is over still belongs into a daily digest."""
-        now = self._world.clock()
+        now = self._services.clock()
         if not history.state.final or now - history.state_at > _DIGESTS_S:
             return False
         if self._config is None:
             self._config = read_resolved(self.run.config)
-        nothing = Observation(attempt=0, generation=0, job=JobLook(state=JobState.UNKNOWN))
+        nothing = Observation(attempt=0, generation=0, job=QueueReading(state=JobState.UNKNOWN))
         return bool(digests(history, nothing, self._config, now))
 
     def _observe_unmanaged(self) -> None:
@@ -395,37 +397,37 @@ class Supervision:
         elif not self._history.state.final and not over:
             self._onlooker = self._onlooker or Observer(self.run)
             self.shown = shown_by_files(
-                self.run, self._world.clock(), self._world.monotonic(), self._onlooker
+                self.run, self._services.clock(), self._services.monotonic(), self._onlooker
             )
 
     def _settled(self, active: _Managed) -> bool:
         history = active.journal.history
         if any(self.run.requests.glob("*.json")):
             return False
-        if not (self._world.dedicated or active.config.metadata.watched):
+        if not (self._services.dedicated or active.config.metadata.watched):
             newest = history.newest
             submitted = newest is None or newest.ended is None or history.state.final
             return submitted and not history.outbox
         return over(history) and not active.copying
 
     def _only_continues(self, active: _Managed) -> bool:
-        return self._world.dedicated and not active.config.managed
+        return self._services.dedicated and not active.config.managed
 
     # --- one iteration
 
     def _observe(self, active: _Managed) -> Observation:
         history = active.journal.history
 
-        def job(attempt: int) -> JobLook:
+        def job(attempt: int) -> QueueReading:
             found = self._job(active.config, history, attempt)
             if found.state.ended and active.adopted < attempt:
                 self._adopt_checkpoints(active)
                 active.adopted = attempt
             return found
 
-        observation = active.observer.look(active.config, job, self._world.monotonic())
+        observation = active.observer.poll(active.config, job, self._services.monotonic())
         observation = with_recorded_resume(observation, history, active.config)
-        self._world.regain()
+        self._services.reacquire_turn()
         active.complete = active.complete or complete(observation)
         open_requests = tuple(item for item in observation.requests if item.id not in active.journal.answered)
         for request in observation.requests:
@@ -447,30 +449,32 @@ class Supervision:
         """The other runs that have failed, as long as this one has something to restart."""
         if history.open_failure is None:
             return ()
-        now = self._world.clock()
-        found = (storm.neighbour(item, now) for item in self._world.histories() if item.run != history.run)
+        now = self._services.clock()
+        found = (storm.neighbour(item, now) for item in self._services.histories() if item.run != history.run)
         return tuple(item for item in found if item is not None)
 
     def _record_events(self, active: _Managed, observation: Observation) -> None:
         """Journal the requests and changes that have appeared since the last iteration."""
         journal = active.journal
-        journal.date = partial(dated, observation=observation, now=self._world.clock())
-        for request in requests.come(journal.history, observation.requests):
+        journal.date = partial(dated, observation=observation, now=self._services.clock())
+        for request in requests.request_events(journal.history, observation.requests):
             journal.append(request)
-        for body in observed_events.news(journal.history, observation):
+        for body in observed_events.new_events(journal.history, observation):
             journal.append(body)
-        for body in resuming.news(journal.history, observation, active.config):
+        for body in resuming.new_events(journal.history, observation, active.config):
             journal.append(body)
-        for body in slurm_polling.news(journal.history, observation):
+        for body in slurm_polling.new_events(journal.history, observation):
             journal.append(body)
-        for body in suspensions.news(journal.history, observation, self._world.clock()):
+        for body in suspensions.new_events(journal.history, observation, self._services.clock()):
             journal.append(body)
-        look = Look(
-            observation=observation, history=journal.history, config=active.config, now=self._world.clock()
+        look = JudgeInput(
+            observation=observation, history=journal.history, config=active.config, now=self._services.clock()
         )
-        for body in (*notices.over(journal.history, observation, active.config), *_warnings.news(look)):
+        for body in (*notices.over(journal.history, observation, active.config), *_warnings.new_events(look)):
             journal.append(body)
-        for kept in evidence_news(self.run, journal.history, observation, active.config, self._world.clock()):
+        for kept in evidence_news(
+            self.run, journal.history, observation, active.config, self._services.clock()
+        ):
             journal.append(kept)
         for profiled in profile_news(self.run, journal.history, observation, active.config):
             journal.append(profiled)
@@ -501,15 +505,15 @@ class Supervision:
         journal = active.journal
         config = wished(active.config, journal.history, observation)
         # Read the clock again: what was just journalled must not lie in the future of the decision.
-        history, later = journal.history, self._world.clock()
+        history, later = journal.history, self._services.clock()
         if self._only_continues(active):
-            case = Case(
+            case = DecisionInput(
                 history=history, observation=observation, verdict=verdict, config=active.config, now=later
             )
             actions = decide_unmanaged(case)
         else:
             actions = decide(history, observation, verdict, config, later)
-        self.shown = Shown(
+        self.shown = PollResult(
             at=now,
             observation=observation,
             verdict=verdict,
@@ -525,34 +529,34 @@ class Supervision:
         for action in actions:
             if isinstance(action, do.Wait) and code_of(action.reason) in _STORM_REASONS:
                 self._log_once(Message("daemon.storm"))
-            if self._world.submits or not isinstance(action, do.Submit) or observation.job.state.alive:
+            if self._services.submits or not isinstance(action, do.Submit) or observation.job.state.alive:
                 active.executor.execute(action)
         active.config = active.executor.config  # a request may have changed it
-        case = Case(
+        case = DecisionInput(
             history=active.journal.history,
             observation=observation,
             verdict=verdict,
             config=active.config,
-            now=self._world.clock(),
+            now=self._services.clock(),
         )
         if waits_for_queue(case):
-            self._world.queues.hurry()
+            self._services.queues.hurry()
         self._replicate(active, case)
         self.looked = active.complete
 
-    def _replicate(self, active: _Managed, case: Case) -> None:
+    def _replicate(self, active: _Managed, case: DecisionInput) -> None:
         """Start the due checkpoint copies. They run in their own processes, so slow storage blocks nothing."""
         active.copying = active.copying and bool(made(active.config))
         if not active.complete or not made(active.config):
             return
-        self._world.leadership.check()
+        self._services.leadership.check()
         active.copiers.tend(replication.due(case))
         active.copying = replication.pending(case)
 
-    def _job(self, config: RunConfig, history: History, attempt: int) -> JobLook:
+    def _job(self, config: RunConfig, history: History, attempt: int) -> QueueReading:
         recorded, job_id = recorded_end(history, attempt), job_id_of(history, attempt)
-        self._world.regain()
-        return recorded or self._world.queues.look(self.run, config, attempt, job_id)
+        self._services.reacquire_turn()
+        return recorded or self._services.queues.poll(self.run, config, attempt, job_id)
 
     # --- logging and errors
 
@@ -576,7 +580,7 @@ class Supervision:
     def _back_off(self, error: Exception) -> None:
         self.looked = False  # something is left to do, though nothing is held until then
         wait = min(_BACKOFF_MAX_S, 2.0 ** (self._failures - 1))
-        self.due_at = self._world.monotonic() + wait
+        self.due_at = self._services.monotonic() + wait
         where = traceback.extract_tb(error.__traceback__)[-1]
         what = because(type(error).__name__, str(error))
         place = f"{Path(where.filename).name}:{where.lineno}"
@@ -600,7 +604,7 @@ class Supervision:
             self._log(Message("daemon.alert_failed", type=type(error).__name__, error=error))
 
     def _log(self, text: str) -> None:
-        self._world.say(because(self.run.run_id, text))
+        self._services.say(because(self.run.run_id, text))
 
     def _log_once(self, text: str) -> None:
         if text and text != self._last_logged:

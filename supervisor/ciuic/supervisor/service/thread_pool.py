@@ -20,7 +20,7 @@ class Turn:
         self._free = threading.Condition()
         self._holder: int | None = None
 
-    def regain(self) -> None:
+    def reacquire_turn(self) -> None:
         """Before anything that runs share: go on at once, or, if the turn was lost, when it is free again."""
         me = threading.get_ident()
         with self._free:
@@ -48,7 +48,7 @@ class _Round:
     error: BaseException | None = None
 
 
-class Lanes:
+class RoundPool:
     """`run` does a run's round; a run whose last round has not come back is passed over."""
 
     def __init__(self, turn: Turn, patience_s: float) -> None:
@@ -103,7 +103,7 @@ class Lanes:
     def _work(self, jobs: "queue.SimpleQueue[_Round | None]") -> None:
         while (job := jobs.get()) is not None:
             try:
-                self._turn.regain()
+                self._turn.reacquire_turn()
                 job.work()
             except BaseException as error:  # raised again where the rounds are called from
                 job.error = error

@@ -12,7 +12,7 @@ from functools import cached_property
 from pathlib import Path
 
 from ciuic.messages import Message
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.system import files
 
 NAME = "ciuic-supervisor"
@@ -37,7 +37,7 @@ class Unit:
 
     @property
     def path(self) -> Path:
-        folder = self.prefix / "lib/systemd/system" if self.system else _user_config() / "systemd/user"
+        folder = self.prefix / "lib/systemd/system" if self.system else user_config() / "systemd/user"
         return self._staged(folder / f"{NAME}.service")
 
     @cached_property
@@ -49,7 +49,7 @@ class Unit:
     def secrets(self) -> Path:
         if self.has_credentials:
             return Path("/etc/ciuic/credentials")
-        return _ENVIRONMENT_FILE if self.system else _user_config() / "ciuic/supervisor.env"
+        return _ENVIRONMENT_FILE if self.system else user_config() / "ciuic/supervisor.env"
 
     @property
     def systemctl(self) -> str:
@@ -135,7 +135,7 @@ def _may_be_directory(root: Path, *, for_another_user: bool) -> bool:
         return False
 
 
-def _slurm_variables() -> dict[str, str]:
+def slurm_variables() -> dict[str, str]:
     """What lets the service find Slurm as this shell does; "" for a variable that is not set."""
     path = ":".join(item for item in os.environ.get("PATH", "").split(":") if item.startswith("/"))
     conf = os.environ.get("SLURM_CONF", "")
@@ -148,7 +148,7 @@ def _slurm_variables() -> dict[str, str]:
 
 def _shell_variables() -> Iterator[str]:
     """The same, and the language, as lines of a unit."""
-    for name, value in (_slurm_variables() | {"CIUIC_LANG": spoken()}).items():
+    for name, value in (slurm_variables() | {"CIUIC_LANG": current_language()}).items():
         if not value.isprintable():
             raise UnitError(Message("unit.special_characters", value=repr(value)))
         if value:
@@ -166,5 +166,5 @@ def _systemd_version() -> int:
     return int(found[1]) if found else 0
 
 
-def _user_config() -> Path:
+def user_config() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")

@@ -22,7 +22,7 @@ _KEPT_ATTEMPTS = 64
 _KEPT_FAULTS = 100
 
 
-class Pilot:
+class SimulatedSupervisor:
     """Journal and decisions. `journal` keeps every event when asked to; decisions need only the history."""
 
     def __init__(self, config: RunConfig, *, keep: bool) -> None:

@@ -24,7 +24,7 @@ HELP = "; ".join(f"{name}:{','.join(filter(None, numbers))}" for name, numbers i
 
 
 @dataclass(frozen=True, kw_only=True)
-class Law:
+class Distribution:
     """A distribution of a duration (s). What `first` and `second` mean stands in HELP."""
 
     name: str = "constant"
@@ -49,15 +49,15 @@ class Law:
         share = min(max(random.random(), 1e-12), 1 - 1e-12)
         return _QUANTILES[self.name](self.first, self.second, share)
 
-    def scaled(self, factor: float) -> "Law":
+    def scaled(self, factor: float) -> "Distribution":
         """The same shape with every duration multiplied."""
         match self.name:
             case "uniform":
-                return Law(name=self.name, first=self.first * factor, second=self.second * factor)
+                return Distribution(name=self.name, first=self.first * factor, second=self.second * factor)
             case "weibull":
-                return Law(name=self.name, first=self.first, second=self.second * factor)
+                return Distribution(name=self.name, first=self.first, second=self.second * factor)
             case _:
-                return Law(name=self.name, first=self.first * factor, second=self.second)
+                return Distribution(name=self.name, first=self.first * factor, second=self.second)
 
     def __str__(self) -> str:
         if self.name == "constant":
@@ -65,13 +65,13 @@ class Law:
         return f"{self.name}:{self.first:g}" + (f",{self.second:g}" if _NUMBERS[self.name][1] else "")
 
 
-def parse(value: Any) -> Law:
+def parse(value: Any) -> Distribution:
     """The law in this number or text.
 
     Raises:
         ValueError: it is none; the message says what is allowed.
     """
-    if isinstance(value, Law):
+    if isinstance(value, Distribution):
         return value
     name, colon, rest = str(value).strip().partition(":")
     if not colon:
@@ -85,7 +85,7 @@ def parse(value: Any) -> Law:
     wanted = sum(bool(item) for item in _NUMBERS[name])
     if len(numbers) != wanted or not all(math.isfinite(item) for item in numbers):
         raise ValueError(Message("simulate.bad_duration", value=value, choices=HELP))
-    law = Law(name=name, first=numbers[0], second=numbers[1] if wanted == 2 else 0.0)
+    law = Distribution(name=name, first=numbers[0], second=numbers[1] if wanted == 2 else 0.0)
     if (
         min(numbers) < 0
         or (name == "weibull" and law.first == 0)

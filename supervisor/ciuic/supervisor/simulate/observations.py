@@ -9,10 +9,10 @@ from dataclasses import replace
 
 from ciuic.formats.protocol.control import Control
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat
 from ciuic.formats.snapshots.report import SNAPSHOTS, SnapshotReport
 from ciuic.states import AgentPhase, ControlPhase, ExitCode, JobState, Phase
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
 from ciuic.supervisor.simulate.scenario import Kind
 
 _LONG_S = 1e7  # how long the observer has been looking: longer than any limit
@@ -24,9 +24,9 @@ def number_of(node: str) -> int:
     return int(node[1:])
 
 
-def seen(node: str, attempt: int, generation: int = 1, *workers: WorkerBeat) -> NodeSeen:
+def seen(node: str, attempt: int, generation: int = 1, *workers: WorkerHeartbeat) -> NodeSeen:
     """A node whose agent beats."""
-    beat = Beat(
+    beat = Heartbeat(
         node=node,
         attempt=attempt,
         generation=generation,
@@ -54,7 +54,7 @@ def holding(item: NodeSeen, step: int) -> NodeSeen:
 
 def whole(
     at: tuple[int, int],
-    job: JobLook,
+    job: QueueReading,
     members: tuple[str, ...],
     nodes: Iterable[NodeSeen],
     resume_step: int | None,
@@ -80,12 +80,12 @@ def training(
 ) -> Observation:
     """These nodes train, all well; `usual_s` is the longest standstill (s) inside a step that is usual."""
     workers = [  # a rank of its own each: the same fault on two nodes is not the same failure twice
-        WorkerBeat(rank=number_of(node), local_rank=0, pid=1, step=step, phase=Phase.BACKWARD)
+        WorkerHeartbeat(rank=number_of(node), local_rank=0, pid=1, step=step, phase=Phase.BACKWARD)
         for node in nodes
     ]
     look = whole(
         at,
-        JobLook(state=JobState.RUNNING, job_id=JOB_ID),
+        QueueReading(state=JobState.RUNNING, job_id=JOB_ID),
         nodes,
         (seen(node, at[0], at[1], worker) for node, worker in zip(nodes, workers, strict=True)),
         resume_step,

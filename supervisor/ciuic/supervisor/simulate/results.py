@@ -11,12 +11,12 @@ from ciuic.formats.checkpoints.interval import best_interval
 from ciuic.formats.snapshots.records import Tier
 from ciuic.messages import Message, text
 from ciuic.supervisor.simulate.closed_forms import Saving, ettr, ettr_tiered, spares_needed
-from ciuic.supervisor.simulate.distributions import Law
+from ciuic.supervisor.simulate.distributions import Distribution
 from ciuic.supervisor.simulate.ledger import Loss
 from ciuic.supervisor.simulate.memory_costs import MemoryCosts, memory_costs, why_off
 from ciuic.supervisor.simulate.output import SnapshotCosts, Summary
 from ciuic.supervisor.simulate.scenario import DAY_S, HOUR_S, Kind, Scenario
-from ciuic.supervisor.simulate.world import World
+from ciuic.supervisor.simulate.world import SimulatedCluster
 
 DEFINITION = Message("simulate.definition")
 
@@ -133,13 +133,13 @@ def enough_replicas(scenario: Scenario) -> int:
 def simulate(scenario: Scenario, *, replicas: int, seed: int) -> Result:
     """Run the scenario so many times, each with random numbers of its own that `seed` decides."""
     config = scenario.config
-    found = tuple(_replica(World(scenario, seed, number / replicas)) for number in range(replicas))
+    found = tuple(_replica(SimulatedCluster(scenario, seed, number / replicas)) for number in range(replicas))
     memory = memory_costs(scenario)
     interval_s = fmean(item.interval_s for item in found) if memory else scenario.interval_s(config)
     return Result(scenario=scenario, interval_s=interval_s, seed=seed, replicas=found, memory=memory)
 
 
-def _replica(world: World) -> Replica:
+def _replica(world: SimulatedCluster) -> Replica:
     world.run()
     ledger, counts = world.ledger, world.counts
     return Replica(
@@ -208,7 +208,7 @@ def variants(result: Result) -> dict[str, Scenario]:
             changes[Message("simulate.change_halved", name=name)] = {name: value / 2, "interval": every}
     decided = ("restart", "start", "queue", "repair")
     for name in ("load", *(("downtime",) if scenario.downtime else decided)):
-        law: Law = getattr(scenario, name)
+        law: Distribution = getattr(scenario, name)
         if law.mean:
             changes[Message("simulate.change_halved", name=name)] = {name: law.scaled(0.5)}
     changes |= _rates(scenario) | _detections(scenario) | _snapshots(result)
@@ -234,7 +234,7 @@ def _rates(scenario: Scenario) -> dict[str, dict[str, Any]]:
 def _detections(scenario: Scenario) -> dict[str, dict[str, Any]]:
     if not scenario.kinds.get(Kind.HANG):
         return {}
-    late = scenario.detect.model_copy(update={"hang": Law(first=600.0)})
+    late = scenario.detect.model_copy(update={"hang": Distribution(first=600.0)})
     return {Message("simulate.change_hang_timeout"): {"detect": late}}
 
 

@@ -10,20 +10,20 @@ from ciuic.config.sections.base import Section
 from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.checkpoints.interval import best_interval
 from ciuic.messages import Message
-from ciuic.supervisor.simulate.distributions import Law, parse
+from ciuic.supervisor.simulate.distributions import Distribution, parse
 
 HOUR_S, DAY_S = 3600.0, 86_400.0
 _TEXT = PlainSerializer(str, return_type=str)
 
 
-def _parse_or_auto(value: Any) -> Law | None:
+def _parse_or_auto(value: Any) -> Distribution | None:
     return None if value in {None, "auto"} else parse(value)
 
 
-Duration = Annotated[Law, BeforeValidator(parse), _TEXT]
+Duration = Annotated[Distribution, BeforeValidator(parse), _TEXT]
 """Seconds: a number, or a distribution as text (laws.HELP)."""
 Detection = Annotated[
-    Law | None,
+    Distribution | None,
     BeforeValidator(_parse_or_auto),
     PlainSerializer(lambda law: "auto" if law is None else str(law), return_type=str),
 ]
@@ -54,9 +54,9 @@ class Detect(Part):
     crash: Detection = None
     node: Detection = None
     hang: Detection = None
-    slow: Detection = Law(name="lognormal", first=1800.0, second=1.0)
+    slow: Detection = Distribution(name="lognormal", first=1800.0, second=1.0)
     """The judgement does not know slowness: a person, or a monitor beside it."""
-    sdc: Detection = Law(name="constant", first=3600.0)
+    sdc: Detection = Distribution(name="constant", first=3600.0)
     """Work between corruption and discovery, all of it void."""
 
 
@@ -137,13 +137,13 @@ class Scenario(Part):
     detect: Detect = Field(default_factory=Detect)
     cross_check_s: Annotated[float, Field(ge=0, le=1e6)] = 0.0
     """Time of one cross-check; 0: none. At its automatic interval, it limits the work that a corruption voids."""
-    restart: Duration = Law(first=30.0)
+    restart: Duration = Distribution(first=30.0)
     """Restart in place: order, new workers, process groups, first step."""
-    start: Duration = Law(name="lognormal", first=180.0, second=0.5)
+    start: Duration = Distribution(name="lognormal", first=180.0, second=0.5)
     """Start of a new job's workers, cold: agents, imports, process groups, first step."""
-    load: Duration = Law(first=60.0)
+    load: Duration = Distribution(first=60.0)
     """Loading of the checkpoint, at every restart that has no snapshot."""
-    queue: Duration = Law(first=60.0)
+    queue: Duration = Distribution(first=60.0)
     """Wait of a new job in the queue when enough nodes are up."""
     downtime: Duration | None = None
     """All that follows when a fault is known and before the checkpoint is loaded: told, not decided.
@@ -152,21 +152,21 @@ class Scenario(Part):
     """
     node_timeout: Annotated[float, Field(ge=0)] = 300.0
     """Slurm's time-out (SlurmdTimeout) for a job that ends while a node of it does not answer."""
-    repair: Duration = Law(name="weibull", first=0.45, second=50.7 * HOUR_S)
+    repair: Duration = Distribution(name="weibull", first=0.45, second=50.7 * HOUR_S)
     """Time until a lost node can be used again."""
-    person: Duration = Law(name="uniform", first=HOUR_S, second=8 * HOUR_S)
+    person: Duration = Distribution(name="uniform", first=HOUR_S, second=8 * HOUR_S)
     """Time until somebody resumes a run that the supervisor has given up."""
     slow_share: Share = 0.3
     """Part of the speed that a slow node costs."""
     stalls: Annotated[float, Field(ge=0, le=10_000)] = 0.0
     """Healthy stalls per 1,000 hours of training: pauses within a step that end by themselves."""
-    stall: Duration = Law(name="lognormal", first=15.0, second=1.0)
+    stall: Duration = Distribution(name="lognormal", first=15.0, second=1.0)
     """Length of a healthy stall. The default is heavy-tailed: 2 % last longer than 120 s."""
     stall_working: Share = 0.0
     """Share of the stalls in which a rank visibly computes or waits for storage; the others look like deadlocks."""
     planned_every_h: Annotated[float, Field(ge=0)] = 0.0
     """Running hours between two planned stops (maintenance, changes); 0: none."""
-    planned: Duration = Law(first=0.0)
+    planned: Duration = Distribution(first=0.0)
     """Time that one planned stop costs."""
     exposed: bool = False
     """Whether faults also strike while the run restarts; else only while it trains."""

@@ -9,7 +9,7 @@ from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy import notices
 from ciuic.supervisor.simulate import observations
-from ciuic.supervisor.simulate.controller import Pilot
+from ciuic.supervisor.simulate.controller import SimulatedSupervisor
 from ciuic.supervisor.simulate.detection import first_age_s
 from ciuic.supervisor.simulate.faults import Streams
 from ciuic.supervisor.simulate.scenario import HOUR_S, Kind, Scenario
@@ -26,7 +26,7 @@ class Outcome:
 class Stalls:
     """`due_in_s`: training time until the next one. `usual_s`: the longest wait that the agents have seen end."""
 
-    def __init__(self, scenario: Scenario, streams: Streams, pilot: Pilot) -> None:
+    def __init__(self, scenario: Scenario, streams: Streams, pilot: SimulatedSupervisor) -> None:
         self._scenario, self._streams, self._pilot = scenario, streams, pilot
         self.usual_s = scenario.step_s
         self.due_in_s = self._gap_s()

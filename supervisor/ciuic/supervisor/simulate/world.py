@@ -14,15 +14,15 @@ from ciuic.messages import code_of
 from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.detect.stall import stalled_before
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.actions import _StartCold
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.actions import StartCold
+from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.snapshots import distrust
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.simulate import observations
 from ciuic.supervisor.simulate.cluster import Cluster
-from ciuic.supervisor.simulate.controller import Pilot
+from ciuic.supervisor.simulate.controller import SimulatedSupervisor
 from ciuic.supervisor.simulate.detection import notice_s
-from ciuic.supervisor.simulate.distributions import Law
+from ciuic.supervisor.simulate.distributions import Distribution
 from ciuic.supervisor.simulate.faults import Fault, Faults, Streams
 from ciuic.supervisor.simulate.ledger import Ledger, Loss, Segment, segment
 from ciuic.supervisor.simulate.memory_costs import memory_costs
@@ -64,7 +64,7 @@ class Counts:
     flushes: int = 0
 
 
-class World:
+class SimulatedCluster:
     """One replica. `run` once."""
 
     def __init__(
@@ -72,7 +72,7 @@ class World:
     ) -> None:
         self.scenario, self._streams = scenario, Streams(seed, turn)
         self.config = scenario.config
-        self.pilot = Pilot(self.config, keep=keep_journal)
+        self.pilot = SimulatedSupervisor(self.config, keep=keep_journal)
         self.faults = Faults(scenario, self._streams)
         self.stalls = Stalls(scenario, self._streams, self.pilot)
         self.cluster = Cluster(scenario.cluster, self.config.supervisor.exclude_share)
@@ -234,7 +234,7 @@ class World:
 
     def _detect(self, fault: Fault) -> float:
         """Let the time pass until the failure is known."""
-        law: Law | None = getattr(self.scenario.detect, fault.kind)
+        law: Distribution | None = getattr(self.scenario.detect, fault.kind)
         if law is None:
             late_s = self._streams["ticks"].random() * (
                 self.config.monitor.beat_s + self.config.supervisor.tick_s
@@ -279,7 +279,7 @@ class World:
         """Do what the real decisions say until the run trains again, or a fault strikes its restart."""
         while not self._over:
             before = self.now
-            for action in self.pilot.decide(self._look(), verdict, self.now):
+            for action in self.pilot.decide(self._poll(), verdict, self.now):
                 if self._carry_out(action):
                     return
                 if isinstance(action, do.Flush):  # it has ended, and so has the wait that comes with it
@@ -316,7 +316,7 @@ class World:
                 pass
             case (
                 do.Go()
-                | _StartCold()
+                | StartCold()
                 | do.DropSpares()
                 | do.SaveAndLeave()
                 | do.Answer()
@@ -372,7 +372,7 @@ class World:
         if self.memory:
             self.memory.discard()
 
-    def _revive(self, loss: Loss, law: Law) -> None:
+    def _revive(self, loss: Loss, law: Distribution) -> None:
         """Workers start and load; where faults strike restarts too, one may come before they train."""
         start_s = law.draw(self._streams["restart"])
         tier = self._choose_resume_point()
@@ -429,13 +429,13 @@ class World:
         oldest = self.now - self.scenario.node_timeout
         return tuple(node for node, at in self._job.lost_at.items() if at > oldest)
 
-    def _look(self) -> Observation:
+    def _poll(self) -> Observation:
         job, ends_at = self._job, self._job.ends_at
         state = JobState.RUNNING
         if ends_at is not None:
             state = JobState.ENDING if self.now < ends_at else job.ends_as
         dead = self._dead() if state is JobState.ENDING else ()
-        look = JobLook(
+        look = QueueReading(
             state=state,
             job_id=observations.JOB_ID,
             age_s=self.config.supervisor.queue_s / 2,
@@ -477,7 +477,7 @@ class World:
             return Loss.STOPPED
         return Loss.BACKOFF if code_of(reason) == "policy.backoff" else Loss.ENDING
 
-    def _draw(self, loss: Loss, law: Law) -> None:
+    def _draw(self, loss: Loss, law: Distribution) -> None:
         self._spend(loss, law.draw(self._streams[loss]))
 
     def _spend(self, loss: Loss, seconds: float) -> None:

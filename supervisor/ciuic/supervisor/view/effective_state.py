@@ -17,7 +17,7 @@ from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy import observed_events
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.guards import judged
-from ciuic.supervisor.view.last_poll import Shown
+from ciuic.supervisor.view.last_poll import PollResult
 from ciuic.supervisor.view.load import Reading
 
 # What a look tells by itself. That a run recovers, or has failed for good, is only true once somebody acts on it.
@@ -30,11 +30,11 @@ def coming(reading: Reading, now: float) -> tuple[Action, ...]:
     return decide(history, reading.observation, reading.verdict, reading.config, now)
 
 
-def snapshot(reading: Reading, now: float, *, supervised: bool = False) -> Shown:
+def snapshot(reading: Reading, now: float, *, supervised: bool = False) -> PollResult:
     """A reading in the form that the daemon publishes. The recorded state counts only while a supervisor updates it."""
     history, observation, verdict = reading.history, reading.observation, reading.verdict
     current = supervised and reading.config.managed
-    return Shown(
+    return PollResult(
         at=now,
         observation=observation,
         verdict=verdict,
@@ -73,7 +73,7 @@ def with_failure(history: History, observation: Observation, verdict: Verdict, n
     return fold([Event(seq=0, time=now, epoch=history.epoch, body=body)], history)
 
 
-def _unrecorded(history: History, shown: Shown) -> tuple[Event, ...]:
+def _unrecorded(history: History, shown: PollResult) -> tuple[Event, ...]:
     """The events that a supervisor would record for this look, as far as the agents tell when they happened."""
     observation, verdict, now = shown.observation, shown.verdict, shown.at
     found: list[Event] = []
@@ -84,7 +84,7 @@ def _unrecorded(history: History, shown: Shown) -> tuple[Event, ...]:
             found.append(Event(seq=0, time=now, epoch=history.epoch, body=replace(body, happened_at=at)))
             history = apply(history, found[-1])
 
-    for body in observed_events.news(history, observation):
+    for body in observed_events.new_events(history, observation):
         add(body)
     add(observed_events.recovered(history, observation, now))
     if verdict.failed and not judged(history, observation):

@@ -11,7 +11,7 @@ from ciuic.supervisor.core.model.verdict import Verdict
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shown:
+class PollResult:
     """One round's look at a run, what it means, and what was decided on it. `at`: UTC seconds.
 
     `state`: what the look shows where no supervisor records the run's state; None: the recorded one is true.
@@ -37,7 +37,7 @@ class RunSeen:
 
     run: str
     history: History
-    shown: Shown | None = None
+    shown: PollResult | None = None
     problem: str = ""
     alerts_configured: bool | None = None
 

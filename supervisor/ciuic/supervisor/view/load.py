@@ -12,7 +12,7 @@ from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.metrics import newest_rows
 from ciuic.messages import Message, join
 from ciuic.slurm.scheduler.queue import Job, SlurmQueue
-from ciuic.slurm.scheduler.timeouts import Patience
+from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.states import JobState, RunState, VerdictKind
 from ciuic.supervisor.adapters.adoption import displacement
 from ciuic.supervisor.adapters.journal import journal_trouble
@@ -21,7 +21,7 @@ from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.context import silent_limit_s, with_recorded_resume
-from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.observation import Observation, QueueReading
 from ciuic.supervisor.core.model.status import step_of
 from ciuic.supervisor.core.model.verdict import Verdict
 
@@ -59,7 +59,7 @@ def read(
     now: float,
     monotonic: float,
     *,
-    slurm: Patience | None,
+    slurm: QueryDeadline | None,
     observer: Observer | None = None,
 ) -> Reading:
     """Look once. Without `slurm` only at files: of a job that is not recorded as ended the state is unknown.
@@ -97,12 +97,12 @@ def observe(
     now: float,
     monotonic: float,
     *,
-    slurm: Patience | None = None,
+    slurm: QueryDeadline | None = None,
     observer: Observer | None = None,
 ) -> Reading:
     """`read` for a journal that is already replayed. The result has no events."""
     lost = history.lost
-    observation = (observer or Observer(run)).look(
+    observation = (observer or Observer(run)).poll(
         config, lambda attempt: _job(run, config, history, attempt, slurm), monotonic
     )
     observation = aged_by_files(run, observation, config, now)
@@ -171,12 +171,14 @@ def all_left(observation: Observation) -> bool:
     return bool(ours) and all(seen.alive is False or beat.done_code is not None for seen, beat in ours)
 
 
-def _job(run: RunDir, config: RunConfig, history: History, attempt: int, slurm: Patience | None) -> JobLook:
+def _job(
+    run: RunDir, config: RunConfig, history: History, attempt: int, slurm: QueryDeadline | None
+) -> QueueReading:
     over = recorded_end(history, attempt)
     if over is not None:
         return over
     if slurm is None:
-        return JobLook(state=JobState.UNKNOWN, job_id=job_id_of(history, attempt))
+        return QueueReading(state=JobState.UNKNOWN, job_id=job_id_of(history, attempt))
     job = Job(run=run, attempt=attempt, job_id=job_id_of(history, attempt))
-    seen = Queues(time.monotonic, SlurmQueue(slurm)).client(config).look([job])[job.key]
+    seen = Queues(time.monotonic, SlurmQueue(slurm)).client(config).poll([job])[job.key]
     return look_of(seen, 0.0)

@@ -10,7 +10,7 @@ from ciuic.formats.journal.events import Event
 from ciuic.formats.journal.happened import as_happened
 from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import fold
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.formats.snapshots.report import Mode
 from ciuic.messages import Message, code_of, join
 from ciuic.states import JobState, RunState, Source, VerdictKind
@@ -29,7 +29,7 @@ from ciuic.supervisor.core.model.goodput import (
     journal_complete,
     lost_time,
 )
-from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.observation import Observation, QueueReading
 from ciuic.supervisor.core.model.progress_sources import signal_of, witnesses
 from ciuic.supervisor.core.model.snapshots import degraded, holders, newest_first
 from ciuic.supervisor.core.model.speed import Speed, speed_of
@@ -37,7 +37,7 @@ from ciuic.supervisor.core.model.status import idle_s, left_s, since_of, target_
 from ciuic.supervisor.core.model.step import reports_steps, shown_step
 from ciuic.supervisor.core.model.training import training_of
 from ciuic.supervisor.core.model.verdict import HALTED, Verdict
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.requests import newest_checkpoint
 from ciuic.supervisor.core.policy.conditions import conditions
 from ciuic.supervisor.core.policy.guards import waits_for_variables
@@ -47,7 +47,7 @@ from ciuic.supervisor.view.last_poll import RunSeen
 from ciuic.supervisor.view.load import Reading
 from ciuic.supervisor.view.outputs import Reduced, Resumed, Snapshots, Stall
 
-NOTHING = Observation(attempt=0, generation=0, job=JobLook(state=JobState.UNKNOWN))
+NOTHING = Observation(attempt=0, generation=0, job=QueueReading(state=JobState.UNKNOWN))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,7 +104,7 @@ class RunView:
     def conditions(self) -> list[Condition]:
         if self.config is None:
             return []
-        facts = Case(
+        facts = DecisionInput(
             history=self.history,
             observation=self.observation,
             verdict=self.verdict,
@@ -145,8 +145,8 @@ class RunView:
         return since_of(history, self.observation, self.verdict, self.at)
 
     @cached_property
-    def _training(self) -> Training:
-        return training_of(self.observation) or Training()
+    def _training(self) -> TrainingStatus:
+        return training_of(self.observation) or TrainingStatus()
 
     @property
     def _counted_loss(self) -> float | None:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from ciuic.config.receivers import in_effect
-from ciuic.config.sections.alerts import _DEFAULTS, Receiver
+from ciuic.config.sections.alerts import DEFAULTS, Receiver
 from ciuic.formats.journal.history import AttemptHistory, GenerationHistory, History
 from ciuic.formats.protocol.capabilities import words_of
 from ciuic.formats.protocol.runaway_output import runaway_output
@@ -269,7 +269,7 @@ def held_back(history: History, receivers: Sequence[Receiver], now: float) -> Wa
     """
     # Which variables the supervisor has is not known here; a receiver that is off has nothing waiting.
     named = {receiver.name for receiver in receivers}
-    receivers = (*receivers, *(receiver for receiver in _DEFAULTS if receiver.name not in named))
+    receivers = (*receivers, *(receiver for receiver in DEFAULTS if receiver.name not in named))
     for receiver in receivers:
         names = names_of(receivers, receiver)
         mine = waiting(history.run, history, names)

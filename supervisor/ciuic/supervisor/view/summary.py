@@ -6,7 +6,7 @@ from ciuic.formats.slurm_reasons import never_clears, remedy, setting_of, subjec
 from ciuic.messages import Message, catalog, code_of, join, localize
 from ciuic.messages.compose import without
 from ciuic.states import Cause, JobState, RunState, VerdictKind
-from ciuic.supervisor.core.alerting.alert import _verifiable, advice
+from ciuic.supervisor.core.alerting.alert import advice, verifiable
 from ciuic.supervisor.core.detect import kills as _kills
 from ciuic.supervisor.core.messages.batches import batch_line, way_on
 from ciuic.supervisor.core.messages.checks import acceptance
@@ -132,7 +132,7 @@ def _manual_step(view: RunView) -> str:
     if view.state is RunState.FAILED:
         if code := _RESUME_ADVICE.get(code_of(view.history.reason)):
             return code
-        damaged = view.config and failure and _verifiable(view.config, failure.verdict)
+        damaged = view.config and failure and verifiable(view.config, failure.verdict)
         return "view.fix_checkpoint" if damaged else "view.fix"
     if view.state in {RunState.CANCELLED, RunState.PAUSED}:
         return "view.resume"

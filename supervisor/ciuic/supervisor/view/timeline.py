@@ -23,7 +23,7 @@ from ciuic.supervisor.core.model.goodput import fault_cost, seconds_lost
 
 _SAID_BYTES = 4000
 _OF_RUN = re.compile(r"\A(\[[^\]]*\] |【[^】]*】)(?=.)")  # with which every alert begins
-# The events that `_in_context` depends on. Replaying the others too would only cost time.
+# The events that `in_context` depends on. Replaying the others too would only cost time.
 _CONTEXT = (
     ev.AttemptIntended,
     ev.AttemptSubmitted,
@@ -65,7 +65,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
             known = event.body.reason if isinstance(event.body, ev.Judged) else known
             body = _without(event.body, known)
             counted = counted or isinstance(body, ev.GenerationResumed)
-            sentence = _in_context(body, history, counted=counted) or tell(body)
+            sentence = in_context(body, history, counted=counted) or tell(body)
             sentence = suspensions.merged(body, told) or sentence
             if event.seq in passed:
                 code = "event.own_checkpoint_unusable" if own else "event.checkpoint_unusable"
@@ -92,7 +92,7 @@ def _replayed(history: History, event: ev.Event) -> History:
     return apply(history, event)
 
 
-def _in_context(body: ev.Body, history: History, *, counted: bool) -> str:
+def in_context(body: ev.Body, history: History, *, counted: bool) -> str:
     """The sentence of an event whose meaning depends on earlier ones; "" for the others."""
     if isinstance(body, ev.Recovered):
         cost = fault_cost(body, history)

@@ -17,7 +17,7 @@ from ciuic.supervisor.adapters.leadership import current_holder
 from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.notify.webhooks import robot_for
 from ciuic.supervisor.view.effective_state import snapshot
-from ciuic.supervisor.view.last_poll import RunSeen, Shown
+from ciuic.supervisor.view.last_poll import PollResult, RunSeen
 from ciuic.supervisor.view.load import observe, read, read_journal
 from ciuic.system.errors import plainly
 
@@ -29,7 +29,7 @@ _HUNG_S = 3.0  # a slower read continues in the background
 
 def shown_by_files(
     run: RunDir, now: float, monotonic: float, observer: Observer | None = None
-) -> Shown | None:
+) -> PollResult | None:
     """None if they cannot be read. `observer` keeps what one look cannot show."""
     try:
         seen = read(run, now, monotonic, slurm=None, observer=observer)

@@ -5,7 +5,7 @@ import pytest
 from ciuic.formats.journal import events as ev
 from ciuic.formats.protocol.control import Order
 from ciuic.formats.protocol.evidence import write_evidence
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import Phase, Source
 from ciuic.supervisor.adapters.readers.evidence import evidence_news
 from ciuic.supervisor.view.timeline import story
@@ -34,7 +34,7 @@ def dumped(root, *happened, second=None, order="9-x", gpus=(), **progress):
     folder.mkdir(parents=True)
     ranks = worker(0, collectives=WAITS), worker(1, **second or {"collectives": WAITS})
     write_evidence(folder, kept(*ranks, gpus=gpus))
-    training = Training(stepping=True, live=True, ranks=1) if "source" in progress else None
+    training = TrainingStatus(stepping=True, live=True, ranks=1) if "source" in progress else None
     nodes = (node(n, beat(n, **progress), orders_done=(order,), training=training) for n in (0, 1))
     observation = seen(*nodes, control=control(orders=(Order(id=order, kind="dump"),)))
     return evidence_news(run, history(*happened), observation, config_of(job={"nodes": 2}), NOW)[0]

@@ -3,7 +3,7 @@
 from ciuic.agent.command.checkpoints.ledger import Ledger
 from ciuic.formats.layout import RunDir
 from ciuic.supervisor.adapters.readers.saves import SavesReader
-from ciuic_hook.shared.saves.ledger import Entry, Kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry
 
 
 def test_a_load_ends_with_the_start_of_its_own_training(tmp_path):
@@ -11,7 +11,7 @@ def test_a_load_ends_with_the_start_of_its_own_training(tmp_path):
     reader = SavesReader(run)
 
     def after(kind, training, step=None):
-        Ledger(run).add(Entry(kind, 1, 2, training=training, step=step))
+        Ledger(run).add(LedgerEntry(kind, 1, 2, training=training, step=step))
         reader.refresh()
         return reader.facts((1, 2)).loading
 

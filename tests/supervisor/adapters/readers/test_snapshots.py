@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 
 from ciuic.formats.journal import events as ev
 from ciuic.formats.protocol.control import OrderKind, read_control
-from ciuic.formats.protocol.heartbeat import BeatFile
+from ciuic.formats.protocol.heartbeat import HeartbeatFile
 from ciuic.formats.snapshots.report import SNAPSHOTS, SnapshotReport
 from ciuic.messages import Message, code_of, with_codes
 from ciuic.slurm.scheduler.queue import LocalQueue
@@ -52,12 +52,12 @@ def test_disk_only_outlives_the_supervisor_and_ends_with_its_generation(root) ->
 def test_a_flush_is_idle_only_while_no_byte_is_written(root) -> None:
     run = bare_run(root)
     observer = Observer(run)
-    with supervisor(run, *BEGUN[1:]) as hands, closing(BeatFile(run.attempt(1).beat("n0"))) as beats:
+    with supervisor(run, *BEGUN[1:]) as hands, closing(HeartbeatFile(run.attempt(1).beat("n0"))) as beats:
         hands.execute(GO)
 
         def idle_s(now: int, written: int) -> float:
             beats.write(_beat(now, health={SNAPSHOTS: SnapshotReport(flushed_bytes=written).encode()}))
-            return observer.look(CONFIG, _job, now).flush_idle_s
+            return observer.poll(CONFIG, _job, now).flush_idle_s
 
         assert [idle_s(100, 0), idle_s(103, 0)] == [0, 0]
         for _ in range(2):
@@ -76,7 +76,7 @@ def test_the_tier_and_the_fallback_come_from_the_resume_record(root) -> None:
     run.attempt(1).path.mkdir()
     record = {"step": 5, "tier": "disk", "fallback": Message("recovery.not_flushed")}
     create_json(run.attempt(1).resume(2), with_codes(record))
-    seen = Observer(run).look(CONFIG, _job, 100.0)
+    seen = Observer(run).poll(CONFIG, _job, 100.0)
     assert (seen.resume_tier, code_of(seen.resume_fallback)) == ("disk", "recovery.not_flushed")
 
 
@@ -88,7 +88,7 @@ def test_the_result_of_the_last_flush_is_observed(root) -> None:
     place.flush_claim(1).parent.mkdir(parents=True)
     for number, failed in ((1, False), (2, True)):
         create_json(place.flush_claim(number), {"node": "n0"})
-        assert Observer(run).look(CONFIG, _job, 100.0).flush_results == {}
+        assert Observer(run).poll(CONFIG, _job, 100.0).flush_results == {}
         create_json(place.flush_result(number), with_codes({"failed": failed, "message": message}))
-        assert Observer(run).look(CONFIG, _job, 100.0).flush_results == {1: message if failed else ""}
+        assert Observer(run).poll(CONFIG, _job, 100.0).flush_results == {1: message if failed else ""}
     assert code_of(read_flush_results(run, 2, 1)[1]) == message.code

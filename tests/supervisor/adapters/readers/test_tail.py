@@ -12,7 +12,7 @@ from ciuic.supervisor.adapters.readers.log_reader import BYTES_AT_ONCE, LINES_AT
 from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.adapters.readers.tail import LONGEST_LINE, Tail
 from ciuic.supervisor.adapters.watcher import Watcher
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.system import mounts
 from tests.supervisor.runs import config_of
 from tests.supervisor.view.stored import stored_run
@@ -184,35 +184,35 @@ def test_what_the_logs_say_by_polling(place) -> None:
     reader = LogReader(NoEvents())
     add(place.log("n1"), own("step 1: loss 2.0") + own("NCCL WARN Call to connect failed", rank=3))
     add(place.submission / "9_0_log.out", b"slurmstepd: error: Detected 1 oom_kill event in StepId=9.0.\n")
-    found = reader.look(place, 1, 100.0)
+    found = reader.poll(place, 1, 100.0)
     assert [(line.entry, line.remark) for line in found] == [
         ("slurm-step-oom", False),
         ("nccl-warn-other", True),
     ]
     assert found[1].node == "n1"
-    assert reader.look(place, 2, 101.0) == (), "they were said of the generation before"
+    assert reader.poll(place, 2, 101.0) == (), "they were said of the generation before"
     add(place.log("n2"), own("NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus.", 2, 5))
-    (line,) = reader.look(place, 2, 102.0)
+    (line,) = reader.poll(place, 2, 102.0)
     assert (line.entry, line.node, line.rank) == ("xid-off-the-bus", "n2", 5)
 
 
 def test_what_the_logs_say_by_events(place, watcher) -> None:
     reader = LogReader(watcher)
-    assert reader.look(place, 1, 100.0) == ()
+    assert reader.poll(place, 1, 100.0) == ()
     add(place.log("n1"), own("NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus."))
-    wait_for(lambda: reader.look(place, 1, 101.0))
+    wait_for(lambda: reader.poll(place, 1, 101.0))
 
 
 def test_a_flood_of_warnings_is_read_over_several_ticks_and_hides_no_other_log(place) -> None:
     reader = LogReader(NoEvents())
     for node in ("n1", "n2"):
         add(place.log(node), own("start"))
-    reader.look(place, 1, 100.0)
+    reader.poll(place, 1, 100.0)
     add(
         place.log("n1"), own("NCCL WARN retry") * 3 * LINES_AT_ONCE + own("RuntimeError: CUDA out of memory.")
     )
     add(place.log("n2"), own("NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus."))
-    seen = [{line.node for line in reader.look(place, 1, 101.0) if not line.remark} for _ in range(5)]
+    seen = [{line.node for line in reader.poll(place, 1, 101.0) if not line.remark} for _ in range(5)]
     assert (seen[0], seen[1], seen[-1]) == (set(), {"n2"}, {"n1", "n2"})
 
 
@@ -222,23 +222,23 @@ def test_a_tick_reads_what_is_new_and_never_more_than_its_share(place) -> None:
     chatter = b"".join(own(f"step {number}: loss 2.0") for number in range(20_000))
     for _ in range(20):
         add(place.log("n1"), chatter)
-    reader.look(place, 1, 100.0)
+    reader.poll(place, 1, 100.0)
     first = reader.bytes_read
     assert first < MEGA, "of an old log the end"
     for now in range(20):
         add(place.log("n1"), own("step 1: loss 2.0"))
-        reader.look(place, 1, 101.0 + now)
+        reader.poll(place, 1, 101.0 + now)
     assert reader.bytes_read - first < 20 * 4096
     for _ in range(10):
         add(place.log("n1"), chatter)
     before = reader.bytes_read
-    reader.look(place, 1, 200.0)
+    reader.poll(place, 1, 200.0)
     assert reader.bytes_read - before <= BYTES_AT_ONCE + 4096
 
 
 def test_a_pipe_in_the_place_of_a_log_does_not_stop_us(place) -> None:
     os.mkfifo(place.log("n1"))
-    assert LogReader(NoEvents()).look(place, 1, 100.0) == ()
+    assert LogReader(NoEvents()).poll(place, 1, 100.0) == ()
 
 
 @pytest.mark.parametrize(("idle_s", "kept"), [(0.5, False), (19.0, True)], ids=["trained on", "stood still"])
@@ -250,7 +250,7 @@ def test_an_error_that_training_has_outlived_explains_no_later_failure(root, idl
         beat = read_beat(place.beat("0"))
         workers = tuple(replace(worker, idle_s=idle_s) for worker in beat.workers)
         place.beat("0").write_bytes(encode(replace(beat, workers=workers, sequence=beat.sequence + 1)))
-        found = observer.look(config_of(), lambda _: JobLook(state=JobState.RUNNING), now)
+        found = observer.poll(config_of(), lambda _: QueueReading(state=JobState.RUNNING), now)
         return [line.entry for line in found.logs if not line.remark]
 
     place.logs.mkdir(exist_ok=True)

@@ -13,7 +13,7 @@ from ciuic.formats.journal.replay import fold
 from ciuic.messages import Message
 from ciuic.states import RunState
 from ciuic.supervisor.core.alerting.outbox import Deliver, Waiting, addressed, next_delivery, waiting
-from ciuic.supervisor.core.alerting.providers import Fate, classify
+from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
 from ciuic.supervisor.core.messages.truncate import cut, size
 from ciuic.supervisor.core.model.actions import Wait
 
@@ -56,26 +56,26 @@ def ids(found: Deliver) -> list[str]:
 @pytest.mark.parametrize(
     ("errcode", "status", "fate"),
     [
-        (0, 200, Fate.SENT),
-        (-1, 200, Fate.RETRY),
-        (45009, 200, Fate.RETRY),
-        (93000, 200, Fate.DROP),
-        (40008, 200, Fate.DROP),
-        (40058, 200, Fate.DROP),
-        (None, 500, Fate.RETRY),
-        (None, 502, Fate.RETRY),
-        (None, 403, Fate.RETRY),
-        (None, 0, Fate.RETRY),
-        (None, 200, Fate.RETRY),
-        (301, 200, Fate.RETRY),
+        (0, 200, DeliveryResult.SENT),
+        (-1, 200, DeliveryResult.RETRY),
+        (45009, 200, DeliveryResult.RETRY),
+        (93000, 200, DeliveryResult.DROP),
+        (40008, 200, DeliveryResult.DROP),
+        (40058, 200, DeliveryResult.DROP),
+        (None, 500, DeliveryResult.RETRY),
+        (None, 502, DeliveryResult.RETRY),
+        (None, 403, DeliveryResult.RETRY),
+        (None, 0, DeliveryResult.RETRY),
+        (None, 200, DeliveryResult.RETRY),
+        (301, 200, DeliveryResult.RETRY),
     ],
 )
-def test_what_an_answer_means(errcode: int | None, status: int, fate: Fate) -> None:
+def test_what_an_answer_means(errcode: int | None, status: int, fate: DeliveryResult) -> None:
     assert classify(errcode, status) is fate
 
 
 def test_a_strange_errcode_is_not_repeated_for_ever() -> None:
-    assert classify(301, 200, tries=5) is Fate.DROP
+    assert classify(301, 200, tries=5) is DeliveryResult.DROP
 
 
 def test_an_empty_outbox_has_nothing_to_say() -> None:

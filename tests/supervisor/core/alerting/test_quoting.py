@@ -12,7 +12,7 @@ from ciuic.supervisor.core.alerting.alert import build_alert
 from ciuic.supervisor.core.alerting.outbox import to_queue
 from ciuic.supervisor.core.alerting.quoting import discreet
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.observation import JobLook, LogLine
+from ciuic.supervisor.core.model.observation import LogLine, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.verdict import Stop
 from tests.supervisor.core.make import NOW, exit_of, history, seen
@@ -45,7 +45,7 @@ ENDS = {
     "killed": crash(-9),
     "segfault": crash(-11),
     "log": crash(3, logs=(LogLine(entry="disk-full", text=f"No space left on device: {CANARY}", node="n1"),)),
-    "job": seen(job=JobLook(state=JobState.ENDED_FAILED, job_id="77"), nodes=(), job_output=(CANARY,)),
+    "job": seen(job=QueueReading(state=JobState.ENDED_FAILED, job_id="77"), nodes=(), job_output=(CANARY,)),
 }
 
 

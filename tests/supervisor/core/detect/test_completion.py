@@ -7,23 +7,23 @@ import pytest
 from ciuic.agent.command.progress.log_lines import LogProgress
 from ciuic.agent.command.ranks.training import LoggedTraining
 from ciuic.formats.protocol.heartbeat import decode, encode
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import Cause, ControlPhase, JobState, Phase, Source, VerdictKind
 from ciuic.supervisor.core.detect.completion import CAVEAT
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from tests.supervisor.core.detect.test_custom_scripts import UNCOUNTED, config, launcher, rank, verdict
 from tests.supervisor.core.make import control, exit_of, seen
 
-SHORT = Training(step=10, total=30, exact=True, ranks=1)
-SAVED = CheckpointLook(step=10, attempt=1, generation=1, path="c")
+SHORT = TrainingStatus(step=10, total=30, exact=True, ranks=1)
+SAVED = CheckpointReading(step=10, attempt=1, generation=1, path="c")
 TIMED = "[exiting program after 230.1 minutes] datetime: 2025-03-02 10:12:11"
-STEPPING = Training(live=True, ranks=2, stepping=True)
+STEPPING = TrainingStatus(live=True, ranks=2, stepping=True)
 
 
 def ended(first, second=None, *, signal="", **changes):
     nodes = (
         launcher(0, done_code=0, training=first, signal=signal),
-        launcher(1, training=second or Training()),
+        launcher(1, training=second or TrainingStatus()),
     )
     changes = {"exits": (exit_of(0, 0, stand_in=True),), "exits_seen_s": 60.0, **changes}
     return verdict(*nodes, settings=config("once"), past=replace(UNCOUNTED, target_steps=0), **changes)
@@ -42,14 +42,17 @@ def test_an_early_exit_with_0_completes_and_names_its_step(training, checkpoint)
 
 
 def test_a_time_budget_is_continued_only_from_a_checkpoint_of_this_start():
-    older, first = replace(SAVED, attempt=0), Training(out_of_time=True)  # the last rank prints the steps
+    older, first = (
+        replace(SAVED, attempt=0),
+        TrainingStatus(out_of_time=True),
+    )  # the last rank prints the steps
     kinds = [ended(first, SHORT, checkpoint=checkpoint).kind for checkpoint in (SAVED, older, None)]
     assert kinds == [VerdictKind.SAVED, VerdictKind.COMPLETED, VerdictKind.COMPLETED]
     assert ended(first, replace(SHORT, step=30), checkpoint=SAVED).kind is VerdictKind.COMPLETED
 
 
 def test_late_heartbeats_and_checkpoint_records_are_waited_for():
-    stale = ended(Training(), replace(SHORT, live=True), exits_seen_s=1.0)
+    stale = ended(TrainingStatus(), replace(SHORT, live=True), exits_seen_s=1.0)
     unsaved = ended(replace(SHORT, out_of_time=True), exits_seen_s=1.0)
     assert not any(item.failed or item.kind is VerdictKind.COMPLETED for item in (stale, unsaved))
 
@@ -69,9 +72,9 @@ def test_an_exit_after_a_signal_or_a_pause_is_no_early_stopping(finished):
 
 
 def test_ranks_that_were_never_seen_are_no_plain_success():
-    partly = ended(Training(step=30, total=30, finished=True, ranks=1, world_size=4))
+    partly = ended(TrainingStatus(step=30, total=30, finished=True, ranks=1, world_size=4))
     assert (partly.kind, "only 1 of its 4 ranks" in partly.reason) == (VerdictKind.COMPLETED, True)
-    for found in (ended(Training(remote=True)), ended(replace(SHORT, abandoned=2))):
+    for found in (ended(TrainingStatus(remote=True)), ended(replace(SHORT, abandoned=2))):
         assert (found.kind, found.limits[CAVEAT]) == (VerdictKind.COMPLETED, True)
 
 

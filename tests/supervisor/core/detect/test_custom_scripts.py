@@ -14,7 +14,7 @@ from ciuic.supervisor.core.detect.exits import DEAF
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.context import is_training
 from ciuic.supervisor.core.model.metrics_window import Curve, row_from
-from ciuic.supervisor.core.model.observation import CheckpointLook, Observation, ResumeFacts
+from ciuic.supervisor.core.model.observation import CheckpointReading, Observation, ResumeFacts
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy import notices
 from ciuic.supervisor.core.policy.observed_events import recovered
@@ -92,7 +92,7 @@ def test_a_pause_claims_a_save_only_with_its_checkpoint(saved_step: int, said: s
         *(launcher(number, done_code=75) for number in (0, 1)),
         exits=(exit_of(0, 75, stand_in=True),),
         control=control(phase=ControlPhase.SAVE),
-        checkpoint=CheckpointLook(step=saved_step, attempt=1, generation=1, path="c"),
+        checkpoint=CheckpointReading(step=saved_step, attempt=1, generation=1, path="c"),
     )
     assert (found.kind, found.cause) == (VerdictKind.SAVED, Cause.NONE)
     assert said in found.reason
@@ -105,7 +105,7 @@ def test_a_checkpoint_of_the_last_step_outranks_a_node_that_saw_no_save(saved_st
         *(launcher(number, done_code=75) for number in (0, 1)),
         exits=(exit_of(0, 75, stand_in=True), exit_of(1, DEAF, node="n1", stand_in=True)),
         control=control(phase=ControlPhase.SAVE),
-        checkpoint=CheckpointLook(attempt=1, generation=1, path="c", **known),
+        checkpoint=CheckpointReading(attempt=1, generation=1, path="c", **known),
     )
     assert found.kind is VerdictKind.SAVED
     assert ("saved and exited" in found.reason, "unsaved" not in found.limits) == (saved, saved)
@@ -273,7 +273,7 @@ def sampled(rows) -> Curve:
 
 
 def by_curve(curve: Curve) -> VerdictKind:
-    look = curve.look(slow_s=180.0, sigma=10.0, least_scale=1.0)
+    look = curve.poll(slow_s=180.0, sigma=10.0, least_scale=1.0)
     nodes = launcher(0, rank(0)), launcher(1)
     return verdict(*nodes, curve=look, settings=config(on_loss_spike="stop")).kind
 
@@ -307,6 +307,6 @@ def test_a_loss_that_jumps_at_a_restart_is_reported_in_a_young_run(after, jumps)
     for at, first, losses in (((1, 0), 1, [0.4 + 11 * 0.5**step for step in range(30)]), ((1, 1), 28, after)):
         for step, loss in enumerate(losses, first):
             curve.add(row_from({"step": step, "steps": 1, "loss": loss}, at))
-    look = curve.look(slow_s=180.0, sigma=10.0, least_scale=1.0)
+    look = curve.poll(slow_s=180.0, sigma=10.0, least_scale=1.0)
     found = verdict(launcher(0, rank(0)), launcher(1), curve=look, settings=config())
     assert ("since_restart" in found.limits, found.failed) == (jumps, False)

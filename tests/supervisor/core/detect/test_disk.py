@@ -7,7 +7,7 @@ from ciuic.messages import localize
 from ciuic.states import Cause
 from ciuic.supervisor.core.detect.disk import disk_warnings
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.observation import LogLine, ResumeFacts
 from tests.supervisor.core.make import NOW, exit_of, history, node, seen, worker
 from tests.supervisor.core.world import small_config
@@ -23,7 +23,7 @@ LATER = {
 
 
 def warnings(*nodes):
-    look = Look(observation=seen(*nodes), history=history(), config=small_config(), now=0.0)
+    look = JudgeInput(observation=seen(*nodes), history=history(), config=small_config(), now=0.0)
     return {item.topic: item for item in disk_warnings(look)}
 
 

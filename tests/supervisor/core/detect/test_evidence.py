@@ -12,12 +12,12 @@ from ciuic.formats.protocol.requests import Request, RequestKind
 from ciuic.messages import Message, localize
 from ciuic.states import Cause, JobState, VerdictKind
 from ciuic.supervisor.core.alerting import failures
-from ciuic.supervisor.core.detect.evidence import Accused, accused, device_troubles, digest
+from ciuic.supervisor.core.detect.evidence import Blocker, accused, device_troubles, digest
 from ciuic.supervisor.core.detect.flight_recorder import Fault, findings
 from ciuic.supervisor.core.detect.stacks import groups, place
 from ciuic.supervisor.core.messages.ranks import some_ranks, suspicion
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.view.timeline import story
@@ -201,7 +201,7 @@ def test_who_called_out_of_turn_is_named_though_its_wait_is_the_older_one() -> N
         # One left out what the other waits in, and waits in the next: no step and no phase tells.
         (
             {0: {"collectives": WAITS}, 1: {"collectives": BEFORE}},
-            Accused(ranks=(1,), phase="collective"),
+            Blocker(ranks=(1,), phase="collective"),
             ("rank 1, phase collective", "rank 1，集合通信阶段"),
         ),
         (
@@ -209,13 +209,13 @@ def test_who_called_out_of_turn_is_named_though_its_wait_is_the_older_one() -> N
                 0: {"collectives": (*since(5.0, WAITS), *NEXT[:1])},
                 1: {"collectives": (*BEFORE, *since(6.0, NEXT)), "frames": READ},
             },
-            Accused(ranks=(1,), phase="collective"),
+            Blocker(ranks=(1,), phase="collective"),
             ("rank 1, phase collective", "rank 1，集合通信阶段"),
         ),
         # One never came: it stands where its page says.
         (
             {0: {"collectives": WAITS}, 1: {"collectives": BEFORE, "frames": READ, "phase": "data"}},
-            Accused(ranks=(1,), phase="data"),
+            Blocker(ranks=(1,), phase="data"),
             ("rank 1, phase data", "rank 1，读取数据阶段"),
         ),
         (
@@ -223,32 +223,32 @@ def test_who_called_out_of_turn_is_named_though_its_wait_is_the_older_one() -> N
                 0: {"collectives": WAITS},
                 1: {"collectives": calls((4, "all_reduce", "3→3", True), (5, "barrier", "", False))},
             },
-            Accused(ranks=(1, 0), phase="collective"),
+            Blocker(ranks=(1, 0), phase="collective"),
             ("ranks 0-1, phase collective", "rank 0-1，集合通信阶段"),
         ),
         (
             {0: {"collectives": WAITS}, 1: {"collectives": WAITS}},
-            Accused(phase="collective"),
+            Blocker(phase="collective"),
             ("phase collective", "集合通信阶段"),
         ),
         (
             {0: {}, 1: {}},
-            Accused(phase="collective"),
+            Blocker(phase="collective"),
             ("phase collective", "集合通信阶段"),
         ),  # no recorder, but stacks
         (  # who is stopped keeps the others waiting, whatever the recorders say
             {0: {"collectives": WAITS}, 1: {"collectives": WAITS, "os_state": "T", "frames": READ}},
-            Accused(ranks=(1,), phase="collective"),
+            Blocker(ranks=(1,), phase="collective"),
             ("rank 1, phase collective", "rank 1，集合通信阶段"),
         ),
         (
             {0: {}, 1: {"frames": READ, "os_state": "T", "phase": "data"}},
-            Accused(ranks=(1,), phase="data"),
+            Blocker(ranks=(1,), phase="data"),
             ("rank 1, phase data", "rank 1，读取数据阶段"),
         ),
-        ({0: {}, 1: {"frames": READ}}, Accused(), ("", "")),
-        ({0: {"collectives": BEFORE}, 1: {"frames": READ, "collectives": BEFORE}}, Accused(), ("", "")),
-        ({0: {"os_state": ""}}, Accused(), ("", "")),
+        ({0: {}, 1: {"frames": READ}}, Blocker(), ("", "")),
+        ({0: {"collectives": BEFORE}, 1: {"frames": READ, "collectives": BEFORE}}, Blocker(), ("", "")),
+        ({0: {"os_state": ""}}, Blocker(), ("", "")),
     ],
 )
 def test_who_is_accused_and_in_which_phase(workers, expected, said) -> None:
@@ -384,7 +384,7 @@ def test_before_the_job_is_ended_the_agents_look_first_and_not_for_ever() -> Non
 def test_nothing_waits_for_evidence_of_a_job_that_is_over_or_silent() -> None:
     silent = seen(node(0, silent_s=60.0), node(1, silent_s=60.0))
     assert isinstance(actions(history(HUNG), silent, NEW_JOB)[-1], do.Cancel)
-    over = seen(job=JobLook(state=JobState.ENDED_FAILED, job_id="77"))
+    over = seen(job=QueueReading(state=JobState.ENDED_FAILED, job_id="77"))
     assert not any(isinstance(item, do.TakeEvidence) for item in actions(history(HUNG), over, NEW_JOB))
 
 

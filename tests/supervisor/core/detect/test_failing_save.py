@@ -11,9 +11,9 @@ from ciuic.formats.snapshots.records import FLUSHED
 from ciuic.messages import localize
 from ciuic.states import RunState
 from ciuic.supervisor.adapters.readers.saves import SavesReader
-from ciuic.supervisor.core.model.context import Look
-from ciuic.supervisor.core.policy.warnings import news
-from ciuic_hook.shared.saves.ledger import Entry, Kind
+from ciuic.supervisor.core.model.context import JudgeInput
+from ciuic.supervisor.core.policy.warnings import new_events
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry
 from tests.ciuic_hook.resume.test_policy import config, running
 from tests.supervisor.core.make import NOW, history
 
@@ -23,12 +23,14 @@ class Run:
         self.directory, self.journal = RunDir(path=path), []
 
     def after(self, kind, generation=1, **facts):
-        Ledger(self.directory).add(Entry(kind, 1, generation, training="a", **facts))
+        Ledger(self.directory).add(LedgerEntry(kind, 1, generation, training="a", **facts))
         reader = SavesReader(self.directory)
         reader.refresh()
         seen = running(generation, facts=reader.facts((1, generation)))
         seen = replace(seen, checkpoint=reader.checkpoint())
-        found = list(news(Look(observation=seen, history=history(*self.journal), config=config(), now=NOW)))
+        found = list(
+            new_events(JudgeInput(observation=seen, history=history(*self.journal), config=config(), now=NOW))
+        )
         self.journal += found
         return [item.reason for item in found if item.topic == "save"]
 

@@ -16,16 +16,16 @@ from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import apply
 from ciuic.formats.protocol.control import Control
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.metrics_window import Curve, Row
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy import notices
 from ciuic.supervisor.core.policy.decide import decide
-from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.core.policy.observed_events import new_events, recovered
 from tests.matrix import cases
 
 NODES, RANKS = 4, 2
@@ -83,17 +83,17 @@ class Healthy:
     ) -> None:
         """Rank `rank` stands still in a phase for so long, the others for it. Looked at in the last moment."""
         self.now += seconds
-        self.look(phase, seconds, rank, others, **look)
+        self.poll(phase, seconds, rank, others, **look)
         if self.first_done:
             self.usual[phase.word] = max(self.usual.get(phase.word, 0.0), seconds)
 
-    def look(
+    def poll(
         self, phase: Phase, idle_s: float, rank: int, others: Phase, silent_s: float = 0.3, late: int = -1
     ) -> None:
         beats = []
         for number, name in enumerate(NAMES):
             workers = tuple(
-                WorkerBeat(
+                WorkerHeartbeat(
                     rank=at,
                     local_rank=at % RANKS,
                     pid=at,
@@ -103,7 +103,7 @@ class Healthy:
                 )
                 for at in range(number * RANKS, (number + 1) * RANKS)
             )
-            beat = Beat(
+            beat = Heartbeat(
                 node=name,
                 attempt=1,
                 generation=self.generation,
@@ -118,7 +118,7 @@ class Healthy:
         observation = Observation(
             attempt=1,
             generation=self.generation,
-            job=JobLook(state=queue, job_id="77", age_s=self.dice.random() * 30),
+            job=QueueReading(state=queue, job_id="77", age_s=self.dice.random() * 30),
             control=Control(attempt=1, generation=self.generation, phase=ControlPhase.GO, members=NAMES),
             claim_job="77",
             members=NAMES,
@@ -134,7 +134,10 @@ class Healthy:
         self.tick(observation)
 
     def tick(self, observation: Observation) -> None:
-        for body in (*news(self.history, observation), *notices.over(self.history, observation, CONFIG)):
+        for body in (
+            *new_events(self.history, observation),
+            *notices.over(self.history, observation, CONFIG),
+        ):
             self.append(body)
         verdict = judge(observation, self.history, CONFIG, self.now)
         self.verdicts[verdict.kind] += 1
@@ -207,7 +210,7 @@ class Healthy:
         )
         if self.step % 10 == 0:
             monitor = CONFIG.monitor
-            self.seen_curve = self.curve.look(
+            self.seen_curve = self.curve.poll(
                 slow_s=monitor.slow_s, sigma=monitor.spike_sigma, least_scale=0.0
             )
         self.sometimes()
@@ -225,7 +228,7 @@ class Healthy:
         if dice.random() < 1 / 3000:  # the file system stands still: no beat moves, nobody reads or writes
             self.stall(dice.uniform(5, 180))
         if dice.random() < 1 / 300:  # a node's beat is late
-            self.look(
+            self.poll(
                 Phase.FORWARD, 0.5, 0, Phase.FORWARD, silent_s=dice.uniform(3, 11), late=dice.randrange(NODES)
             )
         if dice.random() < 1 / 1500:
@@ -236,11 +239,11 @@ class Healthy:
         begun = self.now
         for share in (0.3, 0.7, 1.0):
             self.now = begun + seconds * share
-            self.look(Phase.DATA, 1.0, 0, Phase.DATA, silent_s=seconds * share)
+            self.poll(Phase.DATA, 1.0, 0, Phase.DATA, silent_s=seconds * share)
         self.since = self.now  # as the observer does it (test_curves.py): eyes that were shut
         for after in (0.5, 1.5):  # the agents are back before the workers' reads are
             self.now += 1.0
-            self.look(Phase.DATA, seconds + after, self.dice.randrange(NODES * RANKS), Phase.FORWARD)
+            self.poll(Phase.DATA, seconds + after, self.dice.randrange(NODES * RANKS), Phase.FORWARD)
 
 
 def live(hours: float, step_s: float, seed: int) -> Healthy:

@@ -15,9 +15,9 @@ from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.detect.slurm_output import explain_job, last_output, slurms_own
 from ciuic.supervisor.core.messages.failures import title
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.slurm_polling import waits_for_queue
 from tests.supervisor.core.make import NOW, exit_of, history, node, seen, worker
@@ -29,17 +29,17 @@ SCRIPT = ON_SLURM.model_copy(
 )
 
 
-def job(word: str, age_s: float = 0.0) -> JobLook:
+def job(word: str, age_s: float = 0.0) -> QueueReading:
     (row,) = parse_squeue(f"77|{word}|None|n[0-1]|r|tag")
-    return JobLook(state=row.state, reason=row.reason, job_id="77", age_s=age_s)
+    return QueueReading(state=row.state, reason=row.reason, job_id="77", age_s=age_s)
 
 
-def case(observation, config=ON_SLURM) -> Case:
+def case(observation, config=ON_SLURM) -> DecisionInput:
     verdict = judge(observation, history(), config, NOW)
-    return Case(history=history(), observation=observation, verdict=verdict, config=config, now=NOW)
+    return DecisionInput(history=history(), observation=observation, verdict=verdict, config=config, now=NOW)
 
 
-def actions(found: Case) -> set[type]:
+def actions(found: DecisionInput) -> set[type]:
     return {type(item) for item in decide(found.history, found.observation, found.verdict, found.config, NOW)}
 
 
@@ -70,7 +70,7 @@ def test_slurm_is_asked_soon_when_a_suspended_job_moves_again() -> None:
 def test_silent_steps_of_a_script_are_a_lost_node_only_after_slurm_was_asked() -> None:
     limit_s = SCRIPT.monitor.node_silent_s
 
-    def silent(seconds: float, age_s: float) -> Case:
+    def silent(seconds: float, age_s: float) -> DecisionInput:
         return case(seen(node(0), node(1, silent_s=seconds), job=job("RUNNING", age_s)), SCRIPT)
 
     assert waits_for_queue(silent(4.0, 9.0))

@@ -10,7 +10,7 @@ from ciuic.states import AgentPhase, Cause, ControlPhase, JobState, Phase, Verdi
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.failures import sentence, title
 from ciuic.supervisor.core.messages.translation import chinese
-from ciuic.supervisor.core.model.observation import JobLook, LogLine, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import LogLine, NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.verdict import Verdict
 from tests.codes import has
 from tests.supervisor.core.make import (
@@ -35,11 +35,11 @@ def look(observation: Observation, past=None, config=CONFIG) -> Verdict:
     return judge(observation, history() if past is None else past, config, NOW)
 
 
-def job(state: JobState, **changes) -> JobLook:
-    return JobLook(state=state, job_id="77", **changes)
+def job(state: JobState, **changes) -> QueueReading:
+    return QueueReading(state=state, job_id="77", **changes)
 
 
-NO_ATTEMPT = Observation(attempt=0, generation=0, job=JobLook(state=JobState.GONE))
+NO_ATTEMPT = Observation(attempt=0, generation=0, job=QueueReading(state=JobState.GONE))
 
 
 def test_no_attempt_is_pending() -> None:
@@ -333,13 +333,13 @@ def test_a_single_silent_node_is_unknown() -> None:
 
 def test_no_queue_and_no_agent_is_unknown() -> None:
     observation = seen(
-        nodes=(), members=(), job=JobLook(state=JobState.UNKNOWN, reason="squeue gave no answer")
+        nodes=(), members=(), job=QueueReading(state=JobState.UNKNOWN, reason="squeue gave no answer")
     )
     assert look(observation).kind is VerdictKind.UNKNOWN
 
 
 def test_a_silent_queue_beside_beating_agents_is_no_reason_to_worry() -> None:
-    assert look(seen(job=JobLook(state=JobState.UNKNOWN))).kind is VerdictKind.HEALTHY
+    assert look(seen(job=QueueReading(state=JobState.UNKNOWN))).kind is VerdictKind.HEALTHY
 
 
 # --- hangs
@@ -714,7 +714,7 @@ def test_an_end_without_a_record_is_named_by_its_log() -> None:
     nodes = (node(0), node(1, worker(1, exit_code=1, exit_age_s=9.0)))
     assert with_lines(nodes=nodes).cause is Cause.UNEXPLAINED
     assert with_lines(TRACE, nodes=nodes).cause is Cause.TRACEBACK
-    gone = {"job": JobLook(state=JobState.ENDED_FAILED, job_id="77"), "nodes": (), "members": ()}
+    gone = {"job": QueueReading(state=JobState.ENDED_FAILED, job_id="77"), "nodes": (), "members": ()}
     assert with_lines(XID, **gone, exits=(exit_of(0, 0),)).cause is Cause.GPU_HARDWARE
 
 

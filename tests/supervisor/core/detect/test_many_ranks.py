@@ -52,7 +52,7 @@ def test_verdicts_are_those_of_visiting_every_worker(monkeypatch, job):
         nodes, config = random_nodes(dice, "launch" in job), dice.choice(configs)
         verdict = judge(seen(*nodes), past, config, NOW)
         with monkeypatch.context() as patch:
-            patch.setattr(observation, "_distinct", list)
+            patch.setattr(observation, "distinct", list)
             patch.setattr(hang, "_all_moving", lambda _: False)
             assert verdict == judge(seen(*nodes), past, config, NOW)
         kinds.add(verdict.kind)

@@ -11,7 +11,7 @@ from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.detect.slurm_output import explain_job, slurms_own
 from ciuic.supervisor.core.messages.failures import sentence
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.nodes.placement import affordable
@@ -19,7 +19,7 @@ from tests.codes import has
 from tests.supervisor.core.make import BEGUN, NOW, bare, control, events, failure, history, node, seen
 from tests.supervisor.core.world import small_config
 
-RUNNING = JobLook(state=JobState.RUNNING, job_id="77", nodes=("n0", "n1", "n2"))
+RUNNING = QueueReading(state=JobState.RUNNING, job_id="77", nodes=("n0", "n1", "n2"))
 LOST = failure(verdict="node-lost", cause="node-failure", signature="", nodes=("n1",), suspects=(1,))
 
 
@@ -74,12 +74,14 @@ def test_nothing_new_starts_where_slurm_has_taken_the_node_out() -> None:
 )
 def test_a_job_that_ran_and_waits_again_was_requeued(state, silent_s, age_s, kind) -> None:
     nodes = (node(0, silent_s=silent_s), node(1, silent_s=silent_s))
-    found = verdict_of(nodes=nodes, job=JobLook(state=state, job_id="77", reason="BeginTime", age_s=age_s))
+    found = verdict_of(
+        nodes=nodes, job=QueueReading(state=state, job_id="77", reason="BeginTime", age_s=age_s)
+    )
     assert found.kind is kind
     if kind is VerdictKind.ENDED:
         assert found.cause is Cause.PREEMPTED
         past = history(failure(verdict="ended", cause="preempted", signature=""))
-        actions = act(past, nodes=nodes, job=JobLook(state=state, job_id="77", age_s=age_s))
+        actions = act(past, nodes=nodes, job=QueueReading(state=state, job_id="77", age_s=age_s))
         assert any(isinstance(item, do.Cancel) for item in actions), "its next start would be refused"
 
 
@@ -95,7 +97,7 @@ def test_a_job_that_ran_and_waits_again_was_requeued(state, silent_s, age_s, kin
 )
 def test_a_dead_node_costs_no_waiting_for_the_end_of_its_job(held, dead, goes_on) -> None:
     past = history(LOST, ev.CancelIntended(attempt=1, reason="a new attempt is needed"))
-    job = JobLook(state=JobState.ENDING, job_id="77", nodes=held, dead=dead)
+    job = QueueReading(state=JobState.ENDING, job_id="77", nodes=held, dead=dead)
     actions = act(past, nodes=(node(0, done_code=1), node(1, silent_s=30.0)), job=job)
     submits = [item for item in actions if isinstance(item, do.Submit)]
     assert bool(submits) is goes_on
@@ -115,13 +117,13 @@ def test_a_dead_node_costs_no_waiting_for_the_end_of_its_job(held, dead, goes_on
 )
 def test_a_node_that_only_we_know_to_be_dead_costs_no_waiting(survivor, lost, goes_on) -> None:
     past = history(LOST, ev.CancelIntended(attempt=1, reason="a new attempt is needed"))
-    job = JobLook(state=JobState.ENDING, job_id="77", nodes=("n0", "n1"))
+    job = QueueReading(state=JobState.ENDING, job_id="77", nodes=("n0", "n1"))
     assert any(isinstance(item, do.Submit) for item in act(past, nodes=(survivor, lost), job=job)) is goes_on
 
 
 def test_a_job_that_ends_for_ever_is_told() -> None:
     past = history(failure(), ev.CancelIntended(attempt=1, reason="a new attempt is needed"))
-    job = JobLook(state=JobState.ENDING, job_id="77", nodes=("n1",))
+    job = QueueReading(state=JobState.ENDING, job_id="77", nodes=("n1",))
     at = past.newest.newest.failed_at
     assert not [
         item
@@ -136,7 +138,7 @@ def test_a_job_that_ends_for_ever_is_told() -> None:
 
 
 def test_a_failed_prolog_names_its_node_and_is_no_wish_of_a_person() -> None:
-    job = JobLook(state=JobState.ENDED_FAILED, job_id="77", reason="CANCELLED, by Slurm", failed=("n1",))
+    job = QueueReading(state=JobState.ENDED_FAILED, job_id="77", reason="CANCELLED, by Slurm", failed=("n1",))
     gone = (node(0, silent_s=9.0, done_code=143, generation=1),)
     found = verdict_of(nodes=gone, members=(), job=job)
     assert (found.kind, found.cause, found.nodes) == (VerdictKind.ENDED, Cause.LAUNCH, ("n1",))
@@ -151,7 +153,7 @@ def test_agents_that_were_told_to_end_have_not_given_up() -> None:
         for number in (0, 1)
     )
     nodes = tuple(replace(node(number), beat=beat) for number, beat in enumerate(told))
-    job = JobLook(state=JobState.RUNNING, job_id="77")
+    job = QueueReading(state=JobState.RUNNING, job_id="77")
     found = verdict_of(nodes=nodes, members=(), job=job, watched_s=5.0, running_s=5.0)
     assert not found.failed
 
@@ -176,7 +178,7 @@ def test_slurms_own_lines_explain_an_end(line, cause, nodes) -> None:
     told = explain_job(mine)
     assert (told.cause, (told.blame_node,) if told.blame_node else ()) == (cause, nodes)
     found = verdict_of(
-        job=JobLook(state=JobState.ENDED_FAILED, job_id="77"), nodes=(), members=(), job_lines=mine
+        job=QueueReading(state=JobState.ENDED_FAILED, job_id="77"), nodes=(), members=(), job_lines=mine
     )
     assert (found.kind, found.cause, found.nodes) == (VerdictKind.ENDED, cause, nodes)
 
@@ -203,7 +205,7 @@ def test_a_person_may_cancel_though_workers_died_first() -> None:
     """The verdict on the workers comes a moment before the clock is read again: it must not lie in the future."""
     past = history(failure(cause="signal", signature=""))
     at = past.newest.newest.failed_at
-    stale = JobLook(state=JobState.RUNNING, job_id="77", age_s=10.0)
+    stale = QueueReading(state=JobState.RUNNING, job_id="77", age_s=10.0)
     config = small_config(supervisor={"in_place_limit": 0})
     look = seen(job=stale)
     actions = decide(past, look, judge(look, past, config, at), config, at - 0.004)
@@ -221,7 +223,7 @@ def test_a_job_that_all_agents_have_left_is_not_waited_for(silent_s, age_s, ends
     """srun waits for the task of a node that was lost on the way; Slurm says that the job runs."""
     past = history(failure(verdict="saved", cause="time-limit", signature=""))
     left = tuple(node(number, silent_s=silent_s, done_code=75, phase=AgentPhase.LEAVING) for number in (0, 1))
-    job = JobLook(state=JobState.RUNNING, job_id="77", age_s=age_s)
+    job = QueueReading(state=JobState.RUNNING, job_id="77", age_s=age_s)
     at = past.newest.newest.failed_at + silent_s
     cancels = [item for item in act(past, at, nodes=left, job=job) if isinstance(item, do.Cancel)]
     assert bool(cancels) is ends
@@ -230,7 +232,7 @@ def test_a_job_that_all_agents_have_left_is_not_waited_for(silent_s, age_s, ends
 def test_an_answer_from_before_the_start_does_not_forbid_a_restart_in_place() -> None:
     """Slurm is asked every quarter of a minute: a job that crashes in its first seconds is still "pending" there."""
     past = history(failure(cause="signal", signature=""))
-    stale = JobLook(state=JobState.PENDING, job_id="77", age_s=9.0)
+    stale = QueueReading(state=JobState.PENDING, job_id="77", age_s=9.0)
     actions = act(past, past.newest.newest.failed_at + 1, job=stale)
     assert any(isinstance(item, do.Prepare) for item in actions)
     assert not any(isinstance(item, do.Cancel) for item in actions)
@@ -259,7 +261,7 @@ def test_the_newest_blame_comes_first_and_an_old_one_expires() -> None:
     ]
     past = history(lost[0])
     at = past.newest.newest.failed_at
-    job = JobLook(state=JobState.ENDED_NODE, job_id="77")
+    job = QueueReading(state=JobState.ENDED_NODE, job_id="77")
     hours = small_config().supervisor.exclude_hours
     submit = next(item for item in act(past, at + 5, job=job) if isinstance(item, do.Submit))
     assert submit.exclude == ("n9",)
@@ -269,7 +271,7 @@ def test_the_newest_blame_comes_first_and_an_old_one_expires() -> None:
 
 def test_a_node_that_came_back_without_its_part_is_named_by_its_number() -> None:
     line = "srun: error: Aborting, io error and missing step on node 1"
-    job = JobLook(state=JobState.ENDED_FAILED, job_id="77", nodes=("n0", "n1", "n2"))
+    job = QueueReading(state=JobState.ENDED_FAILED, job_id="77", nodes=("n0", "n1", "n2"))
     gone = (node(0, silent_s=9.0), node(1, silent_s=9.0))
     found = verdict_of(nodes=gone, job=job, job_lines=(line,))
     assert (found.kind, found.cause, found.nodes) == (VerdictKind.ENDED, Cause.NODE_FAILURE, ("n1",))
@@ -303,7 +305,7 @@ def test_a_node_that_the_job_has_gone_on_without_does_not_explain_its_end() -> N
         "srun: error: Node failure on n1",
         "slurmstepd-n2: error: *** STEP 77.0 ON n2 CANCELLED AT 2026-11-30T23:48:45 ***",
     )
-    over = JobLook(state=JobState.ENDED_FAILED, job_id="77", reason="FAILED: NonZeroExitCode", age_s=1.0)
+    over = QueueReading(state=JobState.ENDED_FAILED, job_id="77", reason="FAILED: NonZeroExitCode", age_s=1.0)
     again = (
         ev.GenerationIntended(attempt=1, generation=2, members=("n0", "n2"), reason="again"),
         ev.GenerationWent(attempt=1, generation=2, members=("n0", "n2"), master="n0", port=4000),

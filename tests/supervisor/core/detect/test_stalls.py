@@ -13,7 +13,7 @@ from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.encoding import decode, encode
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.protocol.control import Order
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import Message, localize
 from ciuic.states import Cause, Phase, Source, VerdictKind
 from ciuic.supervisor.core.alerting.alert import advice
@@ -126,7 +126,7 @@ def test_a_pause_is_a_stall_until_its_deadline(
 def test_a_script_that_waits_for_a_server_is_left_alone_until_the_ceiling(method, phase, ceiling_s) -> None:
     def kind(idle_s: float) -> VerdictKind:
         state = {"source": Source.FRAMEWORK, "phase": phase, "idle_s": idle_s, "inactive_s": idle_s}
-        training = Training(live=True, ranks=1, stepping=True)
+        training = TrainingStatus(live=True, ranks=1, stepping=True)
         nodes = (node(number, worker(number, **state), training=training) for number in (0, 1))
         history = replace(Run().history, resume_method=method)
         return judge(seen(*nodes, usual=USUAL, watched_s=9e4), history, config(), NOW).kind

@@ -43,7 +43,7 @@ def running_world(**sections) -> World:
     for _ in range(140):
         world.move()
         world.tick()
-    assert world.look()[1].kind is VerdictKind.HEALTHY
+    assert world.poll()[1].kind is VerdictKind.HEALTHY
     return world
 
 
@@ -59,11 +59,11 @@ def pass_time(world: World, seconds: int) -> None:
 def test_pace_needs_a_history_and_then_tells_slow_from_usual() -> None:
     curve = Curve()
     at = rows(curve, 90)
-    assert curve.look(**LOOK).pace is None  # 60 s of "lately" leave too little before them
+    assert curve.poll(**LOOK).pace is None  # 60 s of "lately" leave too little before them
     at = rows(curve, 100, start=at)
-    assert curve.look(**LOOK).pace.recent_s == pytest.approx(curve.look(**LOOK).pace.usual_s, rel=0.05)
+    assert curve.poll(**LOOK).pace.recent_s == pytest.approx(curve.poll(**LOOK).pace.usual_s, rel=0.05)
     rows(curve, 70, start=at, seconds=2.0)
-    pace = curve.look(**LOOK).pace
+    pace = curve.poll(**LOOK).pace
     assert pace.recent_s == pytest.approx(2.04, abs=0.05)
     assert pace.usual_s == pytest.approx(1.04, abs=0.05)
     assert pace.since > at
@@ -75,21 +75,21 @@ def test_single_slow_steps_a_start_and_another_batch_are_no_slow_down() -> None:
     for _ in range(20):  # every eighth step waits for a save or an evaluation
         at = rows(curve, 1, start=at, seconds=30.0)
         at = rows(curve, 7, start=at)
-    assert curve.look(**LOOK).pace.recent_s < 1.2
+    assert curve.poll(**LOOK).pace.recent_s < 1.2
     at = rows(curve, 5, start=at, seconds=40.0, generation=2)  # a restart is slow at first
     at = rows(curve, 70, start=at, generation=2)
-    assert curve.look(**LOOK).pace.recent_s < 1.2
+    assert curve.poll(**LOOK).pace.recent_s < 1.2
     rows(curve, 100, start=at, seconds=2.0, generation=2, tokens=8192.0)
-    assert curve.look(**LOOK).pace.usual_s > 2  # steps of twice the tokens have a usual pace of their own
+    assert curve.poll(**LOOK).pace.usual_s > 2  # steps of twice the tokens have a usual pace of their own
 
 
 def test_of_a_step_that_two_generations_have_the_later_one_counts() -> None:
     curve = Curve()
     rows(curve, 100)
     rows(curve, 10, start=100, loss=50.0)
-    assert curve.look(**LOOK).numbers.spiking == 10
+    assert curve.poll(**LOOK).numbers.spiking == 10
     rows(curve, 10, start=96, generation=2)
-    numbers = curve.look(**LOOK).numbers
+    numbers = curve.poll(**LOOK).numbers
     assert numbers.spiking == 0
     assert numbers.loss < 3
 
@@ -101,18 +101,18 @@ def test_of_a_step_that_two_generations_have_the_later_one_counts() -> None:
 def test_a_spike_stands_out_of_the_runs_own_scatter(change: dict[str, float], spiking: int) -> None:
     curve = Curve()
     rows(curve, 6, start=rows(curve, 120), **change)
-    assert curve.look(**LOOK).numbers.spiking == spiking
+    assert curve.poll(**LOOK).numbers.spiking == spiking
 
 
 def test_a_row_of_another_program_may_lack_everything_but_the_step() -> None:
     curve = Curve()
     for step in range(1, 200):
         curve.add(row_from({"step": step}, (1, 1)))
-    look = curve.look(**LOOK)
+    look = curve.poll(**LOOK)
     assert (look.step, look.pace, look.numbers.spiking) == (199, None, 0)
     assert look.numbers.not_finite == 0
     curve.add(row_from({"step": 200, "loss": None}, (1, 1)))
-    assert curve.look(**LOOK).numbers.not_finite == 1
+    assert curve.poll(**LOOK).numbers.not_finite == 1
 
 
 # --- slow
@@ -175,7 +175,7 @@ def slow_looks(seconds_at, hours):
     while now < hours * 3600:
         step, seconds = step + 1, seconds_at(now / 3600)
         curve.add(Row(attempt=1, generation=1, step=step, seconds=seconds))
-        if (now + seconds) // 60 > now // 60 and (pace := curve.look(**LOOK | {"slow_s": 180.0}).pace):
+        if (now + seconds) // 60 > now // 60 and (pace := curve.poll(**LOOK | {"slow_s": 180.0}).pace):
             found.append(pace.recent_s > slow_limit(pace, 1.3))
         now += seconds
     return [slow for slow, _ in itertools.groupby(found)]
@@ -256,7 +256,7 @@ def test_a_loss_spike_is_rolled_back_and_its_data_jumped_for_good() -> None:
     assert start <= bad < end
     resumed = events_of(world, ev.GenerationResumed)[-1].step
     assert resumed <= at
-    assert world.look()[1].kind is VerdictKind.HEALTHY
+    assert world.poll()[1].kind is VerdictKind.HEALTHY
     world.kill_rank(0)  # a later resume jumps it too
     pass_time(world, 40)
     assert not any(world.spoiled[step] for step in range(resumed, max(world.positions)))

@@ -40,7 +40,7 @@ def test_what_explain_says_in_chinese_has_no_english_sentence_in_it(name, hurt, 
     said: set[str] = set()
     for _ in range(120):
         world.move()
-        observation, verdict = world.look()
+        observation, verdict = world.poll()
         failures = failures_of(world.history)
         if not verdict.failed:
             said.add(chinese(verdict.reason, failures))

@@ -22,11 +22,11 @@ from ciuic.supervisor.core.messages.failures import sentence
 from ciuic.supervisor.core.messages.labels import label, labels
 from ciuic.supervisor.core.messages.truncate import size
 from ciuic.supervisor.core.model.metrics_window import Curve, row_from
-from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, Observation
+from ciuic.supervisor.core.model.observation import CheckpointReading, Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import plain
 from ciuic.supervisor.core.policy.budget import Stop
 from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
-from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.core.policy.observed_events import new_events, recovered
 from ciuic.supervisor.diagnose.run import diagnose
 from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.make import (
@@ -47,7 +47,7 @@ from tests.supervisor.schemas import check
 from tests.supervisor.view.outputs import status_of
 
 CONFIG = small_config()
-SAVED = CheckpointLook(step=8, attempt=1, generation=1, path="c")
+SAVED = CheckpointReading(step=8, attempt=1, generation=1, path="c")
 
 
 def test_every_word_has_both_languages() -> None:
@@ -274,20 +274,22 @@ def test_a_persons_time_to_think_is_no_restart_time() -> None:
 
 def test_news_in_order_and_only_once() -> None:
     past = fold(events(*BEGUN[:3]))
-    bodies = news(past, seen(checkpoint=SAVED))
+    bodies = new_events(past, seen(checkpoint=SAVED))
     assert [type(body).__name__ for body in bodies] == [
         "GenerationWent",
         "GenerationResumed",
         "CheckpointSeen",
     ]
-    assert news(fold(events(*BEGUN[:3], *bodies)), seen(checkpoint=SAVED)) == ()
+    assert new_events(fold(events(*BEGUN[:3], *bodies)), seen(checkpoint=SAVED)) == ()
 
 
 def test_the_same_step_saved_again_is_no_progress() -> None:
     known = ev.CheckpointSeen(step=8, attempt=1, generation=1)
-    assert news(history(known), seen(checkpoint=replace(SAVED, generation=2))) == ()
-    assert news(history(known), seen(checkpoint=replace(SAVED, step=4))) == (), "a damaged newest is no news"
-    assert news(history(known), seen(checkpoint=replace(SAVED, step=4, generation=2)))
+    assert new_events(history(known), seen(checkpoint=replace(SAVED, generation=2))) == ()
+    assert new_events(history(known), seen(checkpoint=replace(SAVED, step=4))) == (), (
+        "a damaged newest is no news"
+    )
+    assert new_events(history(known), seen(checkpoint=replace(SAVED, step=4, generation=2)))
 
 
 # --- what only several events together say
@@ -307,7 +309,7 @@ def test_checkpoints_between_two_looks_are_seen_too(known, resumed, steps) -> No
         events(*BEGUN[:3], *(ev.CheckpointSeen(step=step, attempt=1, generation=1) for step in known))
     )
     looked = seen(checkpoint=replace(SAVED, older=(5, 2)), resume_step=resumed)
-    assert [body.step for body in news(past, looked) if isinstance(body, ev.CheckpointSeen)] == steps
+    assert [body.step for body in new_events(past, looked) if isinstance(body, ev.CheckpointSeen)] == steps
 
 
 def test_a_resume_without_the_newest_checkpoint_says_so_unless_it_was_told_to() -> None:
@@ -333,10 +335,10 @@ def test_the_same_supervisor_is_told_of_once() -> None:
 def test_a_node_left_out_is_an_event_once_is_told_and_avoided() -> None:
     why = {"unfit": {"why": "compared with others: loses packets"}}
     observation = seen(node(0), node(1), bare(2, health=why, done_code=1))
-    (body,) = news(history(), observation)
+    (body,) = new_events(history(), observation)
     assert body == ev.NodeLeftOut(attempt=1, node="n2", reason="compared with others: loses packets")
     past = history(body)
-    assert news(past, observation) == ()
+    assert new_events(past, observation) == ()
     [alert] = alerts_for(past, observation)
     assert alert.key == "left-out:1:n2"
     assert told(fold(events(alert, at=9_500.0), past), observation) == []
@@ -358,15 +360,15 @@ def test_each_change_of_the_batch_plan_is_recorded_once() -> None:
         curve.add(
             row_from({"step": step, "loss": 1.0} | ({"batch_change": reason} if reason else {}), (1, 1))
         )
-    looked = seen(curve=curve.look(slow_s=60, sigma=6, least_scale=1))
-    found = news(history(), looked)
+    looked = seen(curve=curve.poll(slow_s=60, sigma=6, least_scale=1))
+    found = new_events(history(), looked)
     assert [(body.step, body.reason) for body in found if isinstance(body, ev.BatchChanged)] == [
         (2, "more"),
         (5, "fewer"),
     ]
-    assert news(history(*found), looked) == ()
+    assert new_events(history(*found), looked) == ()
     curve.add(row_from({"step": 4, "batch_change": "done again"}, (1, 2)))
-    (again,) = news(history(*found), seen(curve=curve.look(slow_s=60, sigma=6, least_scale=1)))
+    (again,) = new_events(history(*found), seen(curve=curve.poll(slow_s=60, sigma=6, least_scale=1)))
     assert again == ev.BatchChanged(attempt=1, generation=2, step=4, reason="done again")
     assert "step 4: done again" in story(events(again), "en")[-1]
 
@@ -375,7 +377,7 @@ def test_a_change_of_the_batch_plan_keeps_its_code() -> None:
     line = {"step": 1, "batch_change": Message("batch.out_of_memory", ranks="1", size=4)}
     curve = Curve()
     curve.add(row_from(json.loads(json.dumps(with_codes(line))), (1, 1)))
-    found = news(history(), seen(curve=curve.look(slow_s=60, sigma=6, least_scale=1)))
+    found = new_events(history(), seen(curve=curve.poll(slow_s=60, sigma=6, least_scale=1)))
     assert "内存不足" in story(events(*found), "zh")[-1]
 
 
@@ -389,12 +391,12 @@ def told(past: History, observation: Observation) -> list[str]:
 
 def test_a_failed_save_is_an_event_with_its_cause_once() -> None:
     failing = seen(node(0, worker(0, save_error=FULL, step=9)), node(1))
-    assert news(history(), failing) == (NOT_SAVED,)
-    assert news(history(NOT_SAVED), failing) == ()
+    assert new_events(history(), failing) == (NOT_SAVED,)
+    assert new_events(history(NOT_SAVED), failing) == ()
     later = FULL.replace("9-a", "12-a").replace(
         "[Errno 28] No space left on device", "[Errno 30] Read-only file system"
     )
-    (again,) = news(history(NOT_SAVED), seen(node(0, worker(0, save_error=later)), node(1)))
+    (again,) = new_events(history(NOT_SAVED), seen(node(0, worker(0, save_error=later)), node(1)))
     assert again.cause == "filesystem"
 
 
@@ -414,7 +416,7 @@ def test_a_failed_save_is_an_event_with_its_cause_once() -> None:
     ],
 )
 def test_the_cause_of_a_failed_save(words: str, cause: Cause) -> None:
-    (found,) = news(history(), seen(node(0, worker(0, save_error=f"rank 0: {words}")), node(1)))
+    (found,) = new_events(history(), seen(node(0, worker(0, save_error=f"rank 0: {words}")), node(1)))
     assert found.cause == cause
     [alert] = alerts_for(history(found))
     for language in ("zh", "en"):
@@ -484,9 +486,9 @@ def test_status_before_the_first_attempt() -> None:
 
 def test_of_a_run_that_has_done_no_step_nobody_says_that_all_its_time_was_effective() -> None:
     world = World(config=small_config(run={"steps": 60}))
-    world.until(lambda world: world.look()[1].kind is VerdictKind.STARTING)
+    world.until(lambda world: world.poll()[1].kind is VerdictKind.STARTING)
     world.move()
-    observation, verdict = world.look()
+    observation, verdict = world.poll()
     assert verdict.kind is VerdictKind.STARTING
     assert status_of(world.history, observation, verdict, world.config, world.wall)["ettr"] is None
 
@@ -494,12 +496,12 @@ def test_of_a_run_that_has_done_no_step_nobody_says_that_all_its_time_was_effect
 def test_ettr_counts_what_was_lost() -> None:
     world = World(config=small_config(run={"steps": 60}))
     world.until(training)
-    observation, verdict = world.look()
+    observation, verdict = world.poll()
     assert status_of(world.history, observation, verdict, world.config, world.wall)["ettr"] == 1.0
     world.until(lambda world: world.workers()[0].step >= 10)
     world.kill_rank(0)
     world.run()
-    observation, verdict = world.look()
+    observation, verdict = world.poll()
     facts = status_of(world.history, observation, verdict, world.config, world.wall)
     (fault,) = world.history.faults
     lost = fault.detect_s + fault.restart_s + fault.repeated_steps
@@ -619,7 +621,7 @@ def test_an_observation_comes_back_from_the_journal_and_is_judged_the_same() -> 
     assert first == second
     assert first.kind is VerdictKind.CRASHED
     assert again.control == observation.control
-    assert again.job == JobLook(state=JobState.RUNNING, job_id="77")
+    assert again.job == QueueReading(state=JobState.RUNNING, job_id="77")
 
 
 def test_the_story_says_a_reason_once_and_many_failed_saves_in_one_sentence() -> None:

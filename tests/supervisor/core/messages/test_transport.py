@@ -9,7 +9,7 @@ from ciuic.messages import Message, code_of, join, localize, with_codes
 from ciuic.supervisor.core.alerting.failures import failed
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.truncate import one_line
-from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.core.policy.observed_events import new_events
 from ciuic.supervisor.notify.http import scrub
 from tests.codes import has
 from tests.supervisor.core.make import NOW, bare, failure, history, seen
@@ -21,7 +21,7 @@ def test_an_agents_problem_reaches_the_verdict_and_the_journal_with_its_code():
     beat = replace(agent.beat, done_code=1, notes=("plain", problem), health={UNFIT: {"why": problem}})
     observation = seen(bare(0), replace(agent, beat=decode(encode(beat))))
     assert has(judge(observation, history(), small_config(), NOW).reason, problem.code, seconds=30)
-    assert [code_of(body.reason) for body in news(history(), observation)] == [problem.code]
+    assert [code_of(body.reason) for body in new_events(history(), observation)] == [problem.code]
 
 
 def test_a_full_heartbeat_drops_the_codes_before_the_notes():

@@ -16,7 +16,7 @@ from ciuic.supervisor.core.model.observation import CheckpointNote, ResumeFacts
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.snapshots import distrust
 from ciuic.supervisor.core.policy.budget import restart_at
-from ciuic.supervisor.core.policy.observed_events import news, recovered
+from ciuic.supervisor.core.policy.observed_events import new_events, recovered
 from ciuic.supervisor.core.policy.rollback import stop_or_go
 from ciuic.supervisor.view.timeline import story
 from tests.ciuic_hook.resume.test_policy import config, running, went
@@ -34,8 +34,10 @@ class Resume:
         """The new alerts about the resume."""
         checks = tuple(ResumeChecked(attempt=1, generation=2, step=5, **item) for item in findings)
         seen = replace(running(2, facts=None, resume_step=self.start, step=step), checks=checks)
-        self.bodies += [decode(encode(item)).body for item in events(*news(history(*self.bodies), seen))]
-        assert not news(history(*self.bodies), seen)
+        self.bodies += [
+            decode(encode(item)).body for item in events(*new_events(history(*self.bodies), seen))
+        ]
+        assert not new_events(history(*self.bodies), seen)
         self.bodies += filter(None, [recovered(history(*self.bodies), seen, NOW)])
         told = [item.alert for item in act(history(*self.bodies), seen) if isinstance(item, do.Tell)]
         self.bodies += told

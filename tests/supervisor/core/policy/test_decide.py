@@ -17,9 +17,9 @@ from ciuic.supervisor.core.detect.causes import End, explain
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.translation import chinese
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.observation import Observation, QueueReading
 from ciuic.supervisor.core.policy.budget import backoff, jittered
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.requests import FOR_VARIABLES
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
@@ -79,13 +79,13 @@ def failed(*judged: ev.Judged, config=CONFIG, **changes) -> tuple[do.Action, ...
 
 
 def test_the_first_attempt() -> None:
-    empty = Observation(attempt=0, generation=0, job=JobLook(state=JobState.GONE))
+    empty = Observation(attempt=0, generation=0, job=QueueReading(state=JobState.GONE))
     assert only(act(fold_of(events(BEGUN[0])), empty), do.Submit).attempt == 1
 
 
 def test_a_new_number_is_past_every_used_one_and_a_retried_submission_keeps_its_own() -> None:
     """A restored journal does not know what attempts/0003 was."""
-    empty = Observation(attempt=0, generation=0, job=JobLook(state=JobState.GONE), used=3)
+    empty = Observation(attempt=0, generation=0, job=QueueReading(state=JobState.GONE), used=3)
     assert only(act(fold_of(events(BEGUN[0])), empty), do.Submit).attempt == 4
     over = ev.AttemptEnded(attempt=1, job_state="ended_failed", reason="")
     assert only(act(history(failure(), over), seen(used=3)), do.Submit).attempt == 4
@@ -102,7 +102,7 @@ def test_an_attempt_with_a_forgotten_successor_is_over() -> None:
 
 def test_a_lost_journal_is_no_ground_for_an_attempt() -> None:
     past = replace(fold_of([]), lost="journal.jsonl is empty")
-    empty = Observation(attempt=0, generation=0, job=JobLook(state=JobState.GONE))
+    empty = Observation(attempt=0, generation=0, job=QueueReading(state=JobState.GONE))
     assert names(act(past, empty)) == ["Wait"]
 
 
@@ -374,10 +374,10 @@ def test_before_a_cancel_the_queue_is_asked_again() -> None:
     """A person's cancel kills the workers first: it must not be taken for a crash and be answered by a new job."""
     config = small_config(supervisor={"in_place_limit": 0})
     past = history(failure(cause="signal", signature=""))
-    stale = seen(job=JobLook(state=JobState.RUNNING, job_id="77", age_s=10.0))
+    stale = seen(job=QueueReading(state=JobState.RUNNING, job_id="77", age_s=10.0))
     at = past.newest.newest.failed_at
     assert names(act(past, stale, config, at + 2)) == ["Tell", "SetState", "Wait"]
-    over = seen(job=JobLook(state=JobState.ENDED_CANCELLED, job_id="77"))
+    over = seen(job=QueueReading(state=JobState.ENDED_CANCELLED, job_id="77"))
     assert names(act(past, over, config, at + 5)) == ["Tell", "SetState", "CloseAttempt"]
     assert only(act(past, over, config, at + 5), do.SetState).state is RunState.CANCELLED
 
@@ -418,7 +418,7 @@ def test_a_cancel_is_polite_then_forced_once_then_a_person_is_called() -> None:
 
 def test_a_new_attempt_comes_only_after_the_old_ones_end_is_recorded() -> None:
     item = failure(verdict="ended", cause="preempted", signature="")
-    over = seen(job=JobLook(state=JobState.ENDED_PREEMPTED, job_id="77"))
+    over = seen(job=QueueReading(state=JobState.ENDED_PREEMPTED, job_id="77"))
     actions = act(history(item), over)
     assert names(actions) == ["Tell", "SetState", "CloseAttempt", "Submit"]
     past = history(item, ev.AttemptEnded(attempt=1, job_state="ended-preempted", reason="x"))
@@ -479,7 +479,7 @@ def test_go_when_every_member_is_ready_with_the_first_members_port() -> None:
 def test_a_submission_that_failed_waits_and_keeps_its_number_and_exclusions() -> None:
     begun = (BEGUN[0], replace(BEGUN[1], exclude=("n3",)))
     past = fold_of(events(*begun, ev.SubmitFailed(attempt=1, reason="socket timed out", permanent=False)))
-    empty = Observation(attempt=1, generation=1, job=JobLook(state=JobState.GONE), control=control())
+    empty = Observation(attempt=1, generation=1, job=QueueReading(state=JobState.GONE), control=control())
     at = past.newest.submit_failed_at
     assert names(act(past, empty, now=at + 1)) == ["Wait"]
     again = only(act(past, empty, now=at + 6), do.Submit)
@@ -488,7 +488,7 @@ def test_a_submission_that_failed_waits_and_keeps_its_number_and_exclusions() ->
 
 def test_a_job_that_can_never_be_submitted_fails_the_run_and_resume_takes_a_new_number() -> None:
     bad = ev.SubmitFailed(attempt=1, reason="Invalid account", permanent=True)
-    empty = Observation(attempt=1, generation=1, job=JobLook(state=JobState.GONE), control=control())
+    empty = Observation(attempt=1, generation=1, job=QueueReading(state=JobState.GONE), control=control())
     past = fold_of(events(*BEGUN[:2], bad))
     actions = act(past, empty)
     assert names(actions) == ["Tell", "SetState"]
@@ -510,7 +510,7 @@ def test_resume_forgives_and_starts_a_new_attempt() -> None:
     )
     asked = seen(
         requests=(Request(id="1", kind=RequestKind.RESUME, by="li"),),
-        job=JobLook(state=JobState.ENDED_FAILED),
+        job=QueueReading(state=JobState.ENDED_FAILED),
     )
     assert names(act(history(*bodies), asked)) == ["SetState", "Answer"]
     past = history(*bodies, ev.StateChanged(state="pending", reason="resumed by li"))
@@ -524,7 +524,7 @@ def test_resume_with_settings_changes_them_first_and_only_while_nothing_runs() -
         ev.StateChanged(state="failed", reason="x"),
         ev.AttemptEnded(attempt=1, job_state="ended-failed", reason="x"),
     )
-    asked = seen(requests=(asking,), job=JobLook(state=JobState.ENDED_FAILED))
+    asked = seen(requests=(asking,), job=QueueReading(state=JobState.ENDED_FAILED))
     assert names(act(history(*bodies), asked)) == ["Reconfigure"]
     changed = ev.SettingsChanged(
         request="1", by="li", changes=("x",), config_digest="", target_steps=9, target_tokens=0
@@ -539,7 +539,9 @@ def test_resume_with_settings_changes_them_first_and_only_while_nothing_runs() -
 def test_whoever_pauses_a_program_that_does_not_listen_is_told_that_nothing_was_saved() -> None:
     asking = Request(id="1", kind=RequestKind.PAUSE, by="li")
     over = seen(
-        requests=(asking,), job=JobLook(state=JobState.ENDED_FAILED), control=control(phase=ControlPhase.SAVE)
+        requests=(asking,),
+        job=QueueReading(state=JobState.ENDED_FAILED),
+        control=control(phase=ControlPhase.SAVE),
     )
     deaf = replace(over, exits=(exit_of(0, -10), exit_of(1, -10)))
     told = only(act(history(), deaf), do.Answer).outcome
@@ -680,7 +682,7 @@ def test_a_short_silence_is_not_even_shown() -> None:
 
 
 def test_a_held_job_is_told_once() -> None:
-    held = seen(nodes=(), members=(), job=JobLook(state=JobState.HELD, reason="JobHeldAdmin"))
+    held = seen(nodes=(), members=(), job=QueueReading(state=JobState.HELD, reason="JobHeldAdmin"))
     past = fold_of(events(*BEGUN[:3]))
     (tell,) = act(past, held)
     assert "JobHeldAdmin" in tell.alert.text["zh"]
@@ -689,7 +691,7 @@ def test_a_held_job_is_told_once() -> None:
 
 def test_a_held_job_that_is_released_is_told_and_told_again_when_it_is_held_again() -> None:
     def looks(state: JobState):
-        return seen(nodes=(), members=(), job=JobLook(state=state, reason="JobHeldAdmin"))
+        return seen(nodes=(), members=(), job=QueueReading(state=state, reason="JobHeldAdmin"))
 
     journal = [*BEGUN[:3]]
     for _ in range(2):
@@ -707,7 +709,9 @@ def test_a_held_job_that_is_released_is_told_and_told_again_when_it_is_held_agai
 def test_of_a_job_that_asks_for_too_much_nobody_is_asked_to_release_it() -> None:
     (tell,) = act(
         fold_of(events(*BEGUN[:3])),
-        seen(nodes=(), members=(), job=JobLook(state=JobState.HELD, reason="PENDING: PartitionNodeLimit")),
+        seen(
+            nodes=(), members=(), job=QueueReading(state=JobState.HELD, reason="PENDING: PartitionNodeLimit")
+        ),
     )
     assert "never start as requested. Cancel it, or ask for fewer nodes" in tell.alert.text["en"]
     assert "请取消，或减少节点" in tell.alert.text["zh"]
@@ -740,7 +744,7 @@ def test_after_completion_the_agents_have_ten_minutes_to_leave() -> None:
     past = history(ev.StateChanged(state="completed", reason="x"))
     assert names(act(past, None, CONFIG, past.state_at + 60)) == ["Wait"]
     assert names(act(past, None, CONFIG, past.state_at + 601)) == ["Cancel"]
-    over = seen(job=JobLook(state=JobState.ENDED_OK))
+    over = seen(job=QueueReading(state=JobState.ENDED_OK))
     assert names(act(past, over)) == ["CloseAttempt"]
 
 
@@ -755,7 +759,7 @@ def test_a_run_directory_that_cannot_be_read_leads_to_no_submission() -> None:
     blind = Observation(
         attempt=0,
         generation=0,
-        job=JobLook(state=JobState.GONE),
+        job=QueueReading(state=JobState.GONE),
         problems=("control.json: Input/output error",),
     )
     ended = ev.AttemptEnded(attempt=1, job_state="ended-failed", reason="x")
@@ -767,7 +771,7 @@ def test_a_queue_that_has_not_answered_yet_about_a_new_job_is_no_reason_to_say_u
     new = Observation(
         attempt=1,
         generation=1,
-        job=JobLook(state=JobState.UNKNOWN, reason="Slurm has not answered yet"),
+        job=QueueReading(state=JobState.UNKNOWN, reason="Slurm has not answered yet"),
         control=control(),
         watched_s=2.0,
     )
@@ -777,7 +781,7 @@ def test_a_queue_that_has_not_answered_yet_about_a_new_job_is_no_reason_to_say_u
 
 
 def test_a_silent_queue_is_told_once_whatever_fails_meanwhile_and_its_answer_is_told() -> None:
-    silent = JobLook(state=JobState.UNKNOWN, reason="timed out", age_s=2000.0)
+    silent = QueueReading(state=JobState.UNKNOWN, reason="timed out", age_s=2000.0)
     look = seen(generation=1, job=silent, control=control(generation=1, phase=ControlPhase.GO))
     past = history(ev.QueueSilent(reason="timed out", silent_s=30.0))
     told = only(act(past, look), do.Tell).alert
@@ -801,7 +805,7 @@ def test_a_silent_queue_is_told_once_whatever_fails_meanwhile_and_its_answer_is_
         ev.QueueSilent(reason="timed out", silent_s=30.0), told, recovered, ev.QueueAnswered(), *back
     )
     assert not [item for item in act(quiet, seen()) if isinstance(item, do.Tell)]
-    gone = seen(job=JobLook(state=JobState.GONE, reason="not in the queue"))
+    gone = seen(job=QueueReading(state=JobState.GONE, reason="not in the queue"))
     said = {item.alert.key.split(":")[0] for item in act(answered, gone) if isinstance(item, do.Tell)}
     assert "queue-back" not in said, "no word is no answer"
 
@@ -809,7 +813,9 @@ def test_a_silent_queue_is_told_once_whatever_fails_meanwhile_and_its_answer_is_
 def test_the_queue_is_asked_soon_when_a_run_waits_for_its_word() -> None:
     def waits(past: History, look: Observation, now: float = NOW) -> bool:
         verdict = judge(look, past, CONFIG, now)
-        return waits_for_queue(Case(history=past, observation=look, verdict=verdict, config=CONFIG, now=now))
+        return waits_for_queue(
+            DecisionInput(history=past, observation=look, verdict=verdict, config=CONFIG, now=now)
+        )
 
     assert not waits(history(), seen())
     assert waits(history(failure()), seen(), now=9_010.0), "a failure, answered by no restart yet"

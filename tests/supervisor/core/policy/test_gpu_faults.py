@@ -15,11 +15,11 @@ from ciuic.states import AgentPhase, Cause, ExitCode, JobState, RunState, Verdic
 from ciuic.supervisor.core.detect.evidence import device_troubles
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook, Observation
+from ciuic.supervisor.core.model.observation import Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy.commands.sigterm import lost_allocation
 from ciuic.supervisor.core.policy.decide import decide
-from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.core.policy.observed_events import new_events
 from ciuic.supervisor.diagnose.live import diagnose_lines, known_entry
 from tests.supervisor.core.make import (
     BEGUN,
@@ -46,7 +46,7 @@ def config(executor="slurm", spares=0, **sections):
 
 def answer(observation, settings, *before):
     """The actions of a tick, by their type."""
-    before += news(history(*before), observation)
+    before += new_events(history(*before), observation)
     verdict = judge(observation, history(*before), settings, NOW)
     if verdict.failed and not any(isinstance(body, ev.Judged) for body in before):
         before += (judgement(observation, verdict),)
@@ -109,7 +109,7 @@ def test_the_spare_comes_in_at_the_first_fault():
 def test_without_a_spare_a_new_job_does_without_the_node(earlier):
     observation = seen(node(0), node(1, gpu_faults=XID))
     assert "GPU 3 reported Xid 79" in answer(observation, config(), *earlier)[do.Cancel].reason
-    ended = replace(observation, job=JobLook(state=JobState.ENDED_FAILED, job_id="77"))
+    ended = replace(observation, job=QueueReading(state=JobState.ENDED_FAILED, job_id="77"))
     assert answer(ended, config(), *earlier)[do.Submit].exclude == ("n1",)
 
 
@@ -117,9 +117,9 @@ def test_a_faulty_spare_is_reported_and_never_chosen():
     spare = bare(2, phase=AgentPhase.READY, gpu_faults=XID)
     observation = seen(node(0), node(1), spare)
     assert judge(observation, history(), config(spares=1), NOW).kind is VerdictKind.HEALTHY
-    (left,) = news(history(), observation)
+    (left,) = new_events(history(), observation)
     assert left == ev.NodeLeftOut(attempt=1, node="n2", reason="GPU 3 reported Xid 79")
-    assert news(history(left), observation) == ()
+    assert new_events(history(left), observation) == ()
     done = answer(seen(node(0), node(1, gpu_faults=XID), spare), config(spares=1), left)
     assert do.Cancel in done
     assert do.Prepare not in done
@@ -132,7 +132,7 @@ def test_a_replaced_node_is_not_reported_again():
     later = replace(
         observation, generation=2, members=went.members, control=control(generation=2), resume_step=None
     )
-    assert news(history(judged, went), later) == ()
+    assert new_events(history(judged, went), later) == ()
     assert not judge(later, history(judged, went), config(spares=1), NOW).failed
 
 

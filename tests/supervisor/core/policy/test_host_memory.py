@@ -11,9 +11,9 @@ from ciuic.formats.snapshots.report import Mode
 from ciuic.messages import localize
 from ciuic.states import JobState
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.context import Look
-from ciuic.supervisor.core.model.observation import JobLook
-from ciuic.supervisor.core.policy.warnings import news
+from ciuic.supervisor.core.model.context import JudgeInput
+from ciuic.supervisor.core.model.observation import QueueReading
+from ciuic.supervisor.core.policy.warnings import new_events
 from tests.supervisor.core.make import NOW, control, history, node, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.policy.test_snapshots import health
@@ -32,7 +32,9 @@ def leaking(number, left_s=600, *, ends_s=10**6, writes=0, generation=1, snapsho
 
 
 def warnings(observation, *past):
-    return list(news(Look(observation=observation, history=history(*past), config=CONFIG, now=NOW)))
+    return list(
+        new_events(JudgeInput(observation=observation, history=history(*past), config=CONFIG, now=NOW))
+    )
 
 
 def test_one_warning_names_the_node_with_the_least_time():
@@ -59,7 +61,7 @@ def test_growth_that_the_run_outlasts_is_no_warning_whichever_node_knows_the_end
     [
         seen(leaking(0, None), node(1)),
         seen(leaking(0), leaking(1), generation=2),
-        seen(leaking(0), job=JobLook(state=JobState.ENDED_OK)),
+        seen(leaking(0), job=QueueReading(state=JobState.ENDED_OK)),
     ],
 )
 def test_it_is_withdrawn_when_the_growth_the_generation_or_the_job_ends(observation):

@@ -10,8 +10,8 @@ from ciuic.messages import Message, code_of
 from ciuic.states import Cause, JobState, Phase, RunState, Source, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.context import Look
-from ciuic.supervisor.core.model.observation import JobLook, ResumeFacts
+from ciuic.supervisor.core.model.context import JudgeInput
+from ciuic.supervisor.core.model.observation import QueueReading, ResumeFacts
 from ciuic.supervisor.core.model.precautions import PARKING, SNAPSHOTS, WITHOUT, goes_without, with_precaution
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.model.warm import why_cold
@@ -80,7 +80,7 @@ def test_what_snapshots_may_have_caused(end, settings, report, suspected):
 )
 def test_a_node_that_is_lost_near_its_memory_limit(state, report, suspected):
     lost = node(1, alive=False, health=health(**report))
-    verdict = judge(seen(node(0), lost, job=JobLook(state=state, job_id="77")), history(), CONFIG, NOW)
+    verdict = judge(seen(node(0), lost, job=QueueReading(state=state, job_id="77")), history(), CONFIG, NOW)
     assert verdict.cause is Cause.NODE_FAILURE
     assert (WITHOUT in verdict.limits) is suspected
 
@@ -88,7 +88,7 @@ def test_a_node_that_is_lost_near_its_memory_limit(state, report, suspected):
 @pytest.mark.parametrize(("step", "suspected"), [(10, False), (5, True)])
 def test_what_has_happened_at_this_step_without_snapshots_is_not_theirs(step, suspected):
     past = history(replace(GPU_OOM, step=step, limits={}), went(2))
-    look = Look(observation=seen(generation=2), history=past, config=CONFIG, now=NOW)
+    look = JudgeInput(observation=seen(generation=2), history=past, config=CONFIG, now=NOW)
     verdict = Verdict(kind=VerdictKind.CRASHED, cause=Cause.GPU_OOM, reason="", step=10)
     assert (WITHOUT in with_precaution(look, verdict).limits) is suspected
 
@@ -134,7 +134,7 @@ def test_snapshots_come_back_if_a_gpu_error_recurs_in_training(cause, step, off)
     past = history(*story(first, ("memory", 57, replace(first, step=step, limits={}))), went(3))
     assert goes_without(SNAPSHOTS, past, (1, 3)) is off
     nodes = [node(number, generation=3, health=health(held_bytes=LARGE)) for number in (0, 1)]
-    look = Look(observation=seen(*nodes, generation=3), history=past, config=CONFIG, now=NOW)
+    look = JudgeInput(observation=seen(*nodes, generation=3), history=past, config=CONFIG, now=NOW)
     again = Verdict(
         kind=VerdictKind.CRASHED, cause=Cause(cause), reason="", step=99, entry="cuda-illegal-access"
     )
@@ -178,7 +178,7 @@ def test_parking_may_cause_a_crash_but_no_kill_or_plain_exit(code, suspected):
 
 @pytest.mark.parametrize("kind", [VerdictKind.HUNG, VerdictKind.STALLED])
 def test_parking_may_cause_a_hang(kind):
-    look = Look(observation=starting(), history=history(), config=SCRIPT, now=NOW)
+    look = JudgeInput(observation=starting(), history=history(), config=SCRIPT, now=NOW)
     verdict = with_precaution(look, Verdict(kind=kind, cause=Cause.HANG, reason="", step=0))
     assert (WITHOUT in verdict.limits) is (kind is VerdictKind.HUNG)
 

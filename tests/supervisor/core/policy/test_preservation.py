@@ -7,12 +7,12 @@ import pytest
 
 from ciuic.formats.journal import events as ev
 from ciuic.formats.protocol.requests import RequestKind
-from ciuic.formats.snapshots.preservation import Ending, Fate, fate
+from ciuic.formats.snapshots.preservation import Ending, SnapshotDisposition, fate
 from ciuic.states import ControlPhase, JobState, RunState
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import CheckpointNote, JobLook, ResumeFacts
+from ciuic.supervisor.core.model.observation import CheckpointNote, QueueReading, ResumeFacts
 from ciuic.supervisor.core.model.snapshots import distrust
-from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.core.policy.observed_events import new_events
 from tests.supervisor.core.make import control, history, node, worker
 from tests.supervisor.core.policy.test_decide import act, names, only
 from tests.supervisor.core.policy.test_snapshots import (
@@ -59,8 +59,12 @@ def test_only_a_cancel_discards_a_snapshot_of_value():
         for ending in Ending
         for facts in product((True, False), repeat=2)
     }
-    assert {key for key, found in fates.items() if found is Fate.WRITE} == {(Ending.INTERRUPTED, True, False)}
-    assert {key for key, found in fates.items() if found is Fate.DISCARD} == {(Ending.CANCELLED, True, False)}
+    assert {key for key, found in fates.items() if found is SnapshotDisposition.WRITE} == {
+        (Ending.INTERRUPTED, True, False)
+    }
+    assert {key for key, found in fates.items() if found is SnapshotDisposition.DISCARD} == {
+        (Ending.CANCELLED, True, False)
+    }
 
 
 @pytest.mark.parametrize("wish", ["none", "pause", "stopped", "lost checkpoint"])
@@ -147,7 +151,7 @@ def test_the_final_alert_says_what_is_lost():
 @pytest.mark.parametrize("requests", [asking(RequestKind.CANCEL), ()], ids=["ciuic cancel", "scancel"])
 def test_a_cancel_says_what_it_discards(requests):
     ours = [ev.CancelIntended(attempt=1, reason="")] * bool(requests)
-    over = {"requests": requests, "job": JobLook(state=JobState.ENDED_CANCELLED)}
+    over = {"requests": requests, "job": QueueReading(state=JobState.ENDED_CANCELLED)}
     reason = only(act(history(SAVED, *ours), look(**over)), do.SetState).reason
     assert "the snapshot of step 57 was discarded, with 7 steps" in reason
     assert "discarded" not in only(act(history(SAVED, *ours), written(1, **over)), do.SetState).reason
@@ -164,7 +168,7 @@ def test_a_full_disk_holds_the_job_with_one_alert_and_the_run_goes_on_once_there
     assert alert.severity == "critical"
     assert "/out has no room for the newest snapshot (step 57), which needs 12.0 GB" in alert.text["en"]
     assert "for up to 30" in alert.text["en"]
-    assert "/out has no room" in only(news(history(*bodies), full), ev.FlushFailed).reason
+    assert "/out has no room" in only(new_events(history(*bodies), full), ev.FlushFailed).reason
     assert names(act(history(*bodies, alert), full)) == ["Wait"]
 
     assert "Prepare" in names(act(history(*bodies, alert), written(2, flush_results={1: ""}), NO_WAIT))

@@ -12,8 +12,8 @@ from ciuic.supervisor.core.alerting.failures import recovered
 from ciuic.supervisor.core.detect.integrity import findings, next_answer
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.metrics_window import CurveLook
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.metrics_window import MetricsSeen
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
@@ -43,10 +43,10 @@ class Run:
             isinstance(action, do.SetState) and action.state is RunState.FAILED for action in self.actions
         )
 
-    def look(self, **changes):
+    def poll(self, **changes):
         at = {"generation": self.generation, "members": self.members}
         nodes = [bare(number, generation=self.generation) for number in range(self.size)]
-        saved = CheckpointLook(step=5, attempt=1, generation=1, path="x", older=self.older)
+        saved = CheckpointReading(step=5, attempt=1, generation=1, path="x", older=self.older)
         return seen(
             *nodes,
             control=control(phase=ControlPhase.GO, **at),
@@ -59,7 +59,7 @@ class Run:
     def fail(self, kind, step=8, start=56, ranks=(1,), verified=0):
         text = f"not finite, sampler positions [{start}, {start + 8}) {Report(kind, step, ranks, verified)}"
         error = {"step": step - 1, "exception_type": "NumericsError", "exception_text": text}
-        look = self.look(
+        look = self.poll(
             exits=tuple(exit_of(rank, 65, node=node, **error) for rank, node in enumerate(self.members))
         )
         verdict = judge(look, self.history, self.config, NOW)
@@ -70,7 +70,7 @@ class Run:
 
     def train(self, step, *reports):
         told = tuple((1, self.generation, str(report)) for report in reports)
-        look = self.look(curve=CurveLook(attempt=1, generation=self.generation, step=step, reports=told))
+        look = self.poll(curve=MetricsSeen(attempt=1, generation=self.generation, step=step, reports=told))
         new = findings(self.history, look, self.config)
         self.bodies += new
         assert not findings(self.history, look, self.config)

@@ -13,10 +13,10 @@ from ciuic.replicas.target import Kind
 from ciuic.states import JobState, RunState, VerdictKind
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.actions import Tell
-from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, Observation, ResumeFacts
+from ciuic.supervisor.core.model.observation import CheckpointReading, Observation, QueueReading, ResumeFacts
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy import replication
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from tests.supervisor.runs import config_of
 
 LABELS = {"labels": {"ciuic.io/checkpoint-path": "s3://bucket/x"}}
@@ -26,16 +26,16 @@ DONE = Report(where="s3://bucket/x/t/", newest=(20, 1, 1), copied_at=NOW - 60)
 
 def case(
     report: Report | None, *, step: int = 20, now: float = NOW, state=RunState.RUNNING, **mirror
-) -> Case:
-    checkpoint = CheckpointLook(step=step, attempt=1, generation=1, path="")
+) -> DecisionInput:
+    checkpoint = CheckpointReading(step=step, attempt=1, generation=1, path="")
     found = Observation(
         attempt=1,
         generation=1,
-        job=JobLook(state=JobState.RUNNING),
+        job=QueueReading(state=JobState.RUNNING),
         checkpoint=checkpoint if step else None,
         copies={} if report is None else {Kind.MIRROR: report},
     )
-    return Case(
+    return DecisionInput(
         history=History(run="t-1", state=state, state_at=NOW - 100),
         observation=found,
         verdict=Verdict(kind=VerdictKind.HEALTHY, reason=""),
@@ -44,7 +44,7 @@ def case(
     )
 
 
-def alerts(now: Case):
+def alerts(now: DecisionInput):
     return (*now.alert(replication.behind(now)), *replication.all_clears(now))
 
 

@@ -6,7 +6,7 @@ from ciuic.formats.journal import events as ev
 from ciuic.messages import Message
 from ciuic.states import ControlPhase, RunState
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.supervisor.core.policy.rollback import joined, window_of
 from tests.supervisor.core.make import control, failure, history, seen
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
@@ -14,7 +14,7 @@ from tests.supervisor.core.world import small_config
 
 TEXT = "rank 1 on n1 found numbers that are not finite: NumericsError: the loss is not finite on rank 1 at step 8"
 WINDOW = f"{TEXT}, sampler positions [56, 64)"
-CHECKPOINT = CheckpointLook(step=5, attempt=1, generation=1, path="x")
+CHECKPOINT = CheckpointReading(step=5, attempt=1, generation=1, path="x")
 
 
 def nan(**changes) -> ev.Judged:

@@ -15,14 +15,14 @@ from ciuic.formats.protocol.requests import Request, RequestKind
 from ciuic.messages import Message
 from ciuic.states import JobState, Phase
 from ciuic.supervisor.core.detect.causes import cause_in
-from ciuic.supervisor.core.detect.evidence import _loading_ranks, digest
+from ciuic.supervisor.core.detect.evidence import digest, loading_ranks
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.batches import batch_line, way_on
 from ciuic.supervisor.core.messages.checks import lasting
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.batches import batch_of
-from ciuic.supervisor.core.model.context import Look
-from ciuic.supervisor.core.model.observation import JobLook, ResumeFacts
+from ciuic.supervisor.core.model.context import JudgeInput
+from ciuic.supervisor.core.model.observation import QueueReading, ResumeFacts
 from ciuic.supervisor.core.policy import warnings
 from ciuic.supervisor.core.policy.resuming import _advice
 from ciuic.supervisor.core.policy.rollback import stop_or_go
@@ -124,7 +124,7 @@ def test_an_automatic_skip_follows_the_retry_and_is_made_once():
 
 def resume(*past):
     request = Request(id="1", kind=RequestKind.RESUME, by="li", args={"skip_batch": True})
-    ended = JobLook(state=JobState.ENDED_CANCELLED)
+    ended = QueueReading(state=JobState.ENDED_CANCELLED)
     return act(history(*past), look(bare(0), bare(1), generation=2, job=ended, requests=(request,)))
 
 
@@ -134,7 +134,9 @@ def test_a_requested_skip_is_recorded_before_the_resume_and_stays_in_the_summary
     assert action.skip_windows == ((8, 16),)
     past.append(recorded(action))
     assert names(resume(*past)) == ["SetState", "Answer"]
-    past += warnings.news(Look(observation=seen(), history=history(*past), config=CONFIG, now=NOW))
+    past += warnings.new_events(
+        JudgeInput(observation=seen(), history=history(*past), config=CONFIG, now=NOW)
+    )
     past.append(only(warnings.alerts(history(*past)), do.Tell).alert)
     past += [Warned(topic="other", reason="it passes"), ev.StateChanged(state="pending", reason="")]
     assert lasting(history(*past)).startswith(
@@ -178,7 +180,7 @@ FETCH = "/site-packages/torch/utils/data/_utils/fetch.py"
 )
 def test_a_loader_that_waits_for_storage_or_the_network_is_not_to_blame(rank, loader, own):
     found = [NodeEvidence(node="n", attempt=1, generation=1, why="", workers=(rank,), loaders=(loader,))]
-    assert _loading_ranks(found) == ((1,) if own else ())
+    assert loading_ranks(found) == ((1,) if own else ())
     assert "a loader worker of rank 1 in read (data.py:3)" in digest(found)["en"]
 
 
@@ -205,7 +207,7 @@ def test_three_kills_at_one_place_are_a_warning(steps, warns):
     limits = {"exit_code": -9, "phase": "save"}
     kills = [failure(step=step, cause="signal", signature="", limits=limits) for step in steps]
     past = history(*story(kills[0], *(("memory", 57, item) for item in kills[1:])))
-    found = list(warnings.news(Look(observation=seen(), history=past, config=CONFIG, now=NOW)))
+    found = list(warnings.new_events(JudgeInput(observation=seen(), history=past, config=CONFIG, now=NOW)))
     assert ["3 times in a row after step 57 (phase: save)" in item.reason for item in found] == [True] * warns
 
 

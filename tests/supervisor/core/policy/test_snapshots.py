@@ -15,19 +15,19 @@ from ciuic.states import ControlPhase, JobState, RunState
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.goodput import lost_time
-from ciuic.supervisor.core.model.observation import CheckpointLook, JobLook, NodeSeen, Observation
+from ciuic.supervisor.core.model.observation import CheckpointReading, NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.snapshots import distrust, retry_steps
 from ciuic.supervisor.core.model.status import step_of
 from ciuic.supervisor.core.policy.flush import PATIENCE_S
-from ciuic.supervisor.core.policy.observed_events import news
+from ciuic.supervisor.core.policy.observed_events import new_events
 from ciuic.supervisor.core.policy.rollback import stop_or_go
 from tests.supervisor.core.make import NOW, bare, control, failure, history, node, seen, worker
 from tests.supervisor.core.policy.test_decide import CONFIG, act, names, only
 from tests.supervisor.core.world import small_config
 
 MEMBERS = ("n0", "n1")
-CHECKPOINT = CheckpointLook(step=50, attempt=1, generation=1, path="x")
+CHECKPOINT = CheckpointReading(step=50, attempt=1, generation=1, path="x")
 SAVED = ev.CheckpointSeen(step=50, attempt=1, generation=1)
 BUG = failure(step=57)
 KILL = failure(step=57, cause="signal", signature="")
@@ -209,7 +209,7 @@ def test_the_resume_event_gives_the_reason_for_the_order() -> None:
     past = history(*story(NAN), ev.GenerationIntended(attempt=1, generation=2, members=MEMBERS, reason=""))
     found = look(generation=2, resume_step=50, resume_tier="disk", resume_fallback="ordered")
     found = replace(found, control=replace(found.control, disk_only=True))
-    event = only(news(past, found), ev.GenerationResumed)
+    event = only(new_events(past, found), ev.GenerationResumed)
     assert (event.tier, code_of(event.fallback)) == ("disk", "recovery.after_divergence")
 
 
@@ -228,7 +228,7 @@ def test_the_failure_alert_and_the_open_fault_count_from_the_snapshot() -> None:
         (KILL, look(holder(0), holder(1, step=-1, mode=Mode.OFF))),
         (KILL, look(holder(0, step=50), holder(1, step=50))),
         (KILL, look(bare(0), bare(1))),
-        (KILL, look(job=JobLook(state=JobState.ENDED_FAILED))),
+        (KILL, look(job=QueueReading(state=JobState.ENDED_FAILED))),
         (LOSS, look(holder(0), holder(1, mode=Mode.LOCAL, silent_s=99), holder(2, step=-1))),
         (NAN, look()),
     ],
@@ -325,7 +325,7 @@ def test_a_flushed_checkpoint_resets_neither_the_budget_nor_the_incident() -> No
     before = (*story(BUG), told, recovered)
     for flushed in (True, False):
         found = look(checkpoint=replace(CHECKPOINT, step=60, flushed=flushed))
-        after = history(*before, only(news(history(*before), found), ev.CheckpointSeen))
+        after = history(*before, only(new_events(history(*before), found), ev.CheckpointSeen))
         assert after.saved_step == 60
         assert (len(after.failures), len(after.incident_keys)) == (flushed, flushed)
 
@@ -347,7 +347,7 @@ def test_the_next_attempt_says_that_the_flush_failed(*, written: bool) -> None:
         checkpoint=replace(CHECKPOINT, step=past.saved_step),
         resume_step=past.saved_step,
     )
-    event = only(news(past, found), ev.GenerationResumed)
+    event = only(new_events(past, found), ev.GenerationResumed)
     assert code_of(event.fallback) == ("" if written else "recovery.not_flushed")
 
 
@@ -374,7 +374,7 @@ ENDED = ev.AttemptEnded(attempt=1, job_state="ended-failed", reason="")
 
 
 def flush_news(past, found: Observation) -> list[ev.Body]:
-    return [body for body in news(past, found) if isinstance(body, ev.FlushFailed)]
+    return [body for body in new_events(past, found) if isinstance(body, ev.FlushFailed)]
 
 
 @pytest.mark.parametrize("ordered", [[ev.FlushOrdered(attempt=1)], []], ids=["ordered", "agents left"])
@@ -392,7 +392,7 @@ def test_a_failed_flush_is_journaled_once_and_explains_the_next_resume(ordered: 
         resume_step=50,
     )
     assert not flush_news(past, found)
-    assert only(news(past, found), ev.GenerationResumed).fallback == NOT_WRITTEN
+    assert only(new_events(past, found), ev.GenerationResumed).fallback == NOT_WRITTEN
 
 
 def test_a_flush_whose_agents_are_killed_is_journaled_as_unconfirmed() -> None:

@@ -56,7 +56,7 @@ def test_no_node_starts_cold_while_another_keeps_its_launcher(first, second, all
     starts = [action.warm for action in actions if isinstance(action, do.Go)]
     whole = allowed and {first, second} in ({(1, 2)}, {(0, 0), (2, 2)})
     assert starts == ([True] if whole else [] if first or second else [False])
-    assert any(isinstance(action, do._StartCold) for action in actions) is not whole
+    assert any(isinstance(action, do.StartCold) for action in actions) is not whole
 
 
 def test_the_reason_of_the_node_that_refuses_is_recorded_and_ends_the_offer():
@@ -65,7 +65,7 @@ def test_the_reason_of_the_node_that_refuses_is_recorded_and_ends_the_offer():
     orders = control(generation=2, members=MEMBERS, warm=True)
     past = after(intended(2))
     actions = act(past, seen(bare(0, parked=(1, 2), **ready), refuses, generation=2, control=orders), CONFIG)
-    (cold,) = [action for action in actions if isinstance(action, do._StartCold)]
+    (cold,) = [action for action in actions if isinstance(action, do.StartCold)]
     assert code_of(cold.reason) == "warm.cuda"
     assert is_warm(past, CONFIG, (1, 2))
     assert not is_warm(after(intended(2), ev.ColdRestart(**vars(cold))), CONFIG, (1, 2))

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.checkpoints.interval import Failures
-from ciuic.trainer.checkpointing.interval import Cadence
+from ciuic.trainer.checkpointing.interval import SaveSchedule
 from ciuic_hook.shared.snapshots.pace import Cost, Pace, snapshot_interval
 
 DAY = 86400
@@ -207,7 +207,7 @@ def test_the_preparation_of_buffers_counts_for_one_interval():
 def test_restarts_from_snapshots_do_not_put_off_a_timed_checkpoint():
     now, facts, due = [0.0], {}, []
     for _ in range(3):  # generations of 25 minutes
-        cadence = Cadence(Checkpoint(interval_minutes=60), Failures(), clock=lambda: now[0])
+        cadence = SaveSchedule(Checkpoint(interval_minutes=60), Failures(), clock=lambda: now[0])
         cadence.resume(facts, saved_step=0)
         now[0] += 25 * 60
         due.append(cadence.due())
@@ -217,7 +217,7 @@ def test_restarts_from_snapshots_do_not_put_off_a_timed_checkpoint():
 
 @pytest.mark.parametrize(("on_disk", "owed"), [(100, True), (200, False)])
 def test_a_checkpoint_that_a_failure_interrupted_is_made_up_for(on_disk, owed):
-    before, after = (Cadence(Checkpoint(interval_steps=100), None, clock=lambda: 0.0) for _ in range(2))
+    before, after = (SaveSchedule(Checkpoint(interval_steps=100), None, clock=lambda: 0.0) for _ in range(2))
     before.saved(0.1, 200)
     after.resume(before.facts(203, saving=False), saved_step=on_disk)
     assert after.due() == owed

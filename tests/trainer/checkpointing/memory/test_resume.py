@@ -15,39 +15,39 @@ slow = pytest.mark.slow
 
 PRELUDE = """
 import gc, os, signal, threading, torch
-from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic.trainer.checkpointing.memory.snapshots import EngineSnapshots
 from ciuic_hook.shared.snapshots.transfer import Transfer
-from ciuic.trainer.loop import Training
+from ciuic.trainer.loop import TrainingLoop
 rank = int(os.environ["RANK"])
 os.environ[{variable!r}] = {sockets!r}[rank]
-train = Training.train
+train = TrainingLoop.train
 def training(self, progress):
     gc.collect()
     assert "memfd:ciuic-snapshot" not in open("/proc/self/maps").read(), "the loaded snapshot is still mapped"
     return train(self, progress)
-Training.train = training
+TrainingLoop.train = training
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
 """
 # The last rank dies with half of this step's tensors copied.
 IN_SNAPSHOT = """
-take = Snapshots.take
+take = EngineSnapshots.take
 def taking(self, manifest, *more, **named):
     if manifest.step == {step} and rank == int(os.environ["WORLD_SIZE"]) - 1:
         copy = Transfer._copy
         Transfer._copy = lambda self, copies: (copy(self, copies[::2]), die())
     take(self, manifest, *more, **named)
-Snapshots.take = taking
+EngineSnapshots.take = taking
 """
 # All die in the step after this one, when its snapshot is complete and replicated.
 AFTER = """
-snapshot = Training.snapshot
+snapshot = TrainingLoop.snapshot
 def taking(self, progress, **named):
     if progress.step > {step}:
         self.ranks.sums(0)
         die()
     snapshot(self, progress, **named)
-Training.snapshot = taking
+TrainingLoop.snapshot = taking
 """
 # A real device may finish the side stream's copies at any time before it is waited for: here at the very end.
 LATE_COPIES = """
@@ -77,7 +77,7 @@ COMPARED = """
 from ciuic.trainer.checkpointing.memory.snapshots import _Collector
 from ciuic_hook.shared.snapshots.capture import replaced
 from tests.trainer.checkpointing.memory.test_image import same
-engine_files = Snapshots._engine_files
+engine_files = EngineSnapshots._engine_files
 def uncached(owner):
     return {name: each.__wrapped__ for name, each in vars(owner).items() if hasattr(each, "cache_info")}
 def compared(self, name):
@@ -93,12 +93,12 @@ def compared(self, name):
     ours, theirs = (next(iter(each.values()))["module"] for each in (files, stock.files))
     assert ours._metadata == theirs._metadata
     return files
-Snapshots._engine_files = compared
+EngineSnapshots._engine_files = compared
 """
 # The second snapshot after a restore is written into the files that were restored.
 REUSED = """
 from ciuic_hook.shared.snapshots.client import Client
-Training.train = train
+TrainingLoop.train = train
 gc.disable()
 restored, begun, ask = set(), [], Client._ask
 def asking(self, operation, **fields):
@@ -271,8 +271,8 @@ def test_fewer_ranks_reshard_from_memory_as_from_disk(bench, stage):
 
 def test_an_interrupted_checkpoint_is_made_up_for_and_the_last_step_is_always_saved(bench):
     in_save = """
-save = Training.save
-Training.save = lambda self, progress, *more, **named: (
+save = TrainingLoop.save
+TrainingLoop.save = lambda self, progress, *more, **named: (
     die() if progress.step == {step} else save(self, progress, *more, **named)
 )
 """
@@ -353,14 +353,14 @@ def test_an_error_in_one_ranks_snapshot_leaves_the_training_as_it_is(bench, stag
 
 NO_CLONES = """
 from ciuic.trainer.checkpointing.host_copy import _tensors
-engine_files = Snapshots._engine_files
+engine_files = EngineSnapshots._engine_files
 def compared(self, name):
     files = engine_files(self, name)
     place = lambda tensor: tensor.untyped_storage().data_ptr()
     experts = {place(item) for file in files if "_expert_" in file for item in _tensors(files[file])}
     print("experts in place:", bool(experts) and experts <= set(map(place, self._engine.parameters())))
     return files
-Snapshots._engine_files = compared
+EngineSnapshots._engine_files = compared
 """
 
 

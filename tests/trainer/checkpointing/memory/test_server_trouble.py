@@ -11,10 +11,10 @@ from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.checkpoints.manifest import Bounds, Manifest
 from ciuic.formats.layout import RunDir
 from ciuic.trainer.checkpointing.memory import reader
-from ciuic.trainer.checkpointing.memory.snapshots import Snapshots
+from ciuic.trainer.checkpointing.memory.snapshots import EngineSnapshots
 from ciuic.trainer.runtime.channel import Channel
-from ciuic.trainer.runtime.shared_reads import Team
-from ciuic.trainer.step import Wishes
+from ciuic.trainer.runtime.shared_reads import SharedReads
+from ciuic.trainer.step import StepRequests
 from ciuic_hook.shared.snapshots import client, reading
 from ciuic_progress import NullPage
 from tests.snapshots import Servers
@@ -39,12 +39,12 @@ def taken(tmp_path, monkeypatch):
         engine.zero_optimization_stage = lambda: 0
         engine.save_checkpoint = lambda *_, **__: None
         ranks = SimpleNamespace(rank=0, device=torch.device("cpu"))
-        snapshots = Snapshots(
+        snapshots = EngineSnapshots(
             Checkpoint(memory_interval_steps=1), engine, ranks, SimpleNamespace(enter=marks.append)
         )
-        assert snapshots.due(snapshots.before_update(Wishes()))
+        assert snapshots.due(snapshots.before_update(StepRequests()))
         snapshots.take(MANIFEST, lambda: {"file.pt": torch.arange(5)}, sound=True)
-        assert snapshots.before_update(Wishes()) == Wishes()
+        assert snapshots.before_update(StepRequests()) == StepRequests()
         marks.clear()
         yield servers, snapshots, marks
         snapshots._suspend("the test is over")
@@ -54,15 +54,15 @@ def test_waiting_for_a_frozen_server_is_bounded_and_is_no_hang(taken, monkeypatc
     servers, snapshots, marks = taken
     monkeypatch.setattr(client, "SILENCE_S", 1.0)
     freeze(servers.pid("0"))
-    assert snapshots.before_update(Wishes(stop=True)) == Wishes(stop=True, no_snapshot=True)
+    assert snapshots.before_update(StepRequests(stop=True)) == StepRequests(stop=True, no_snapshot=True)
     assert not marks  # a save before the job ends does not wait
-    assert snapshots.before_update(Wishes()) == Wishes(no_snapshot=True, snapshot_missed=True)
+    assert snapshots.before_update(StepRequests()) == StepRequests(no_snapshot=True, snapshot_missed=True)
     assert len(marks) >= 3
     marks.clear()
     two_s_later = time.monotonic() + 2
     clock = SimpleNamespace(monotonic=lambda: two_s_later, perf_counter=time.perf_counter)
     monkeypatch.setattr("ciuic_hook.shared.snapshots.writer.time", clock)
-    assert snapshots.before_update(Wishes()).no_snapshot  # it is not asked again so soon
+    assert snapshots.before_update(StepRequests()).no_snapshot  # it is not asked again so soon
 
 
 def test_a_server_that_dies_during_the_restore_is_asked_again(taken, monkeypatch):
@@ -70,7 +70,7 @@ def test_a_server_that_dies_during_the_restore_is_asked_again(taken, monkeypatch
     servers.generation(2)
     monkeypatch.setenv("CIUIC_GENERATION", "2")
     worker = SimpleNamespace(generation=2, rank=0, bounds=Bounds(), skip_windows=())
-    found = reader.find_snapshot(worker, Team(Channel(0, 1), NullPage())).found
+    found = reader.find_snapshot(worker, SharedReads(Channel(0, 1), NullPage())).found
     assert set(found.holders["file.pt"]) == {"0", "1"}
     servers.kill("0")
     restarts = [lambda: servers.start("0")]

@@ -11,7 +11,7 @@ import torch
 from ciuic.config.sections.batch import Batch
 from ciuic.trainer.batch.controller import Figures
 from ciuic_hook.shared.proc import read_sizes
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ class Gauge:
         """Nothing is read any more."""
 
 
-def gauge_of(wanted: Batch, page: WorkerPage, device: torch.device, *, leads: bool) -> Gauge:
+def gauge_of(wanted: Batch, page: ProgressRecord, device: torch.device, *, leads: bool) -> Gauge:
     """The gauge that [batch] source names. Of a Prometheus server only the leader asks, for all."""
     match wanted.source:
         case "nvml":
@@ -68,7 +68,7 @@ def _host_memory() -> float | None:
 class Nvml(Gauge):
     """The figures that the node agent writes into the worker's page."""
 
-    def __init__(self, page: WorkerPage) -> None:
+    def __init__(self, page: ProgressRecord) -> None:
         self._page = page
         self._last = -1
 

@@ -110,11 +110,11 @@ def _measured(config: RunConfig, limit: int, *, alone: bool) -> dict[str, Any]:
     from ciuic.trainer.modeling.moe_balance import Routers
     from ciuic.trainer.modeling.sparse_indexer import Indexers
     from ciuic.trainer.modeling.varlen import use_varlen
-    from ciuic.trainer.optim.grad_clip import Watch
+    from ciuic.trainer.optim.grad_clip import UpdateMonitor
     from ciuic.trainer.optim.param_groups import Layout
     from ciuic.trainer.runtime.distributed import Ranks
     from ciuic.trainer.runtime.worker import worker_from_environment
-    from ciuic.trainer.step import Instruments, Wishes, take_step
+    from ciuic.trainer.step import Instruments, StepRequests, take_step
     from ciuic_progress import NullPage
 
     with tempfile.TemporaryDirectory() as nowhere:
@@ -129,7 +129,7 @@ def _measured(config: RunConfig, limit: int, *, alone: bool) -> dict[str, Any]:
     if accelerator == "cpu" and limit:
         _limit_memory(limit)
     model = _model(config, given.shape, given.settings, alone=alone)
-    watch = Watch()
+    watch = UpdateMonitor()
     layout = Layout.BY_MATRIX if config.optimizer.name == "muon" else Layout.BY_LAYER
     engine = build_engine(config, given.settings, model, layout, watch)
     if is_packed(given.reader):
@@ -146,7 +146,7 @@ def _measured(config: RunConfig, limit: int, *, alone: bool) -> dict[str, Any]:
         indexers=Indexers(engine.module, config.model),
         ahead_weight=config.model.mtp_loss_weight,
     )
-    wishes = Wishes(stop=False, save=False, redo=False)
+    wishes = StepRequests(stop=False, save=False, redo=False)
     for step in range(2):
         window, started = data.window(step * cut.global_batch, cut).fully_supervised(), time.perf_counter()
         with preferred_kernels(ranks.device):

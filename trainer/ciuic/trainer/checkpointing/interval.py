@@ -18,7 +18,7 @@ _TOLD = 0.2  # a change of the interval by so much is worth a line in the log
 _COSTS = 8  # the median of so many saves is what one costs
 
 
-class Cadence:
+class SaveSchedule:
     """The rhythm of saves. Steps are counted alike on all ranks; time is rank 0's, whose wish counts for all."""
 
     def __init__(self, wanted: Checkpoint, failures: Failures | None, *, clock: Callable[[], float]) -> None:

@@ -5,7 +5,7 @@ import contextlib
 from ciuic.formats.checkpoints import manifest
 from ciuic.trainer.runtime.worker import Worker
 from ciuic_hook.shared.measuring.loss_level import LossLevel
-from ciuic_hook.shared.saves.ledger import JUMPS, Entry, EntryReader, Kind, write_entry
+from ciuic_hook.shared.saves.ledger import JUMPS, EntryReader, Kind, LedgerEntry, write_entry
 
 
 class Jumps:
@@ -39,5 +39,5 @@ class Jumps:
             self._directory.mkdir(exist_ok=True)
             write_entry(
                 str(self._directory),
-                Entry(Kind.JUMPED, *at, step=saved, kept=kept, source=self._level.facts()),
+                LedgerEntry(Kind.JUMPED, *at, step=saved, kept=kept, source=self._level.facts()),
             )

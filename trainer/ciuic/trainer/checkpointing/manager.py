@@ -35,17 +35,17 @@ from ciuic.trainer.engine import restore_clipping
 from ciuic.trainer.modeling.build import fingerprint
 from ciuic.trainer.optim.param_groups import Group, Layout, follow_config
 from ciuic.trainer.reshape.partitions import form
-from ciuic.trainer.reshape.reshard import Before, carry_into
+from ciuic.trainer.reshape.reshard import SourceLayout, carry_into
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import RefusedError, SaveError
 from ciuic.trainer.runtime.progress import Progress
 from ciuic.trainer.runtime.timeouts import write_timeout_s
 from ciuic.trainer.runtime.worker import Worker
-from ciuic.trainer.step import Wishes
+from ciuic.trainer.step import StepRequests
 from ciuic_hook.shared.background import Background
 from ciuic_hook.shared.snapshots.capture import replaced
 from ciuic_hook.shared.training.global_generators import random_state, set_random_state
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Saved:
 class Checkpoints:
     """The checkpoints that this generation writes and the one that it starts from."""
 
-    def __init__(self, config: RunConfig, worker: Worker, ranks: Ranks, page: WorkerPage) -> None:
+    def __init__(self, config: RunConfig, worker: Worker, ranks: Ranks, page: ProgressRecord) -> None:
         self._config = config
         self._wanted = config.checkpoint
         self._worker = worker
@@ -126,14 +126,14 @@ class Checkpoints:
 
     # --- saving
 
-    def wishes(self) -> Wishes:
+    def wishes(self) -> StepRequests:
         """What this rank has to tell of its save at the coming step."""
-        return Wishes(
+        return StepRequests(
             saving=self._job is not None and not self._job.done(),
             stuck=self._writer.standstill_s > self._patience_s(),
         )
 
-    def look(self, agreed: Wishes) -> None:
+    def poll(self, agreed: StepRequests) -> None:
         """Learn what has become of the save in flight, as soon as that is the same on all ranks.
 
         Raises:
@@ -149,7 +149,7 @@ class Checkpoints:
         self,
         engine: Any,
         progress: Progress,
-        agreed: Wishes,
+        agreed: StepRequests,
         *,
         loss: float,
         val_loss: float | None,
@@ -365,7 +365,7 @@ class Checkpoints:
             return point.progress
         own, self._loaded = self._own(point), {}
         with self._reading(point) as (directory, in_memory):
-            before = Before(
+            before = SourceLayout(
                 directory=directory,
                 ranks=point.ranks,
                 form=own.get("form", form(engine)),
@@ -412,7 +412,7 @@ class Checkpoints:
         ):
             yield in_memory.directory, in_memory
 
-    def _load_same(self, engine: Any, before: Before, groups: Sequence[Group]) -> None:
+    def _load_same(self, engine: Any, before: SourceLayout, groups: Sequence[Group]) -> None:
         """By DeepSpeed itself: the checkpoint has the engine's own shape."""
         name = before.directory.name
         with detaching_optimizer(engine) if before.files else nullcontext():
@@ -423,7 +423,7 @@ class Checkpoints:
         restore_clipping(engine, self._config.optimizer.gradient_clipping)
         follow_config(engine, groups, self._config.optimizer)
 
-    def _carry_over(self, engine: Any, before: Before) -> list[str]:
+    def _carry_over(self, engine: Any, before: SourceLayout) -> list[str]:
         """Parameter by parameter: written by other ranks, another ZeRO stage, or of another model. Returns the resized."""
         started = time.perf_counter()
         allowed = self._config.checkpoint.model_change == "allow"

@@ -18,7 +18,7 @@ from ciuic.replicas.report import read_report
 from ciuic.replicas.store import Store, StoreError, Trouble
 from ciuic.replicas.target import Kind, open_store, settings_of, wanted
 from ciuic.trainer.checkpointing.verification import damaged_shards, first_flaw, share_of
-from ciuic.trainer.runtime.shared_reads import Member, Team
+from ciuic.trainer.runtime.shared_reads import Member, SharedReads
 from ciuic.trainer.runtime.worker import Worker
 from ciuic_hook.shared.run_name import unique_name
 from ciuic_hook.shared.training.choice import Candidate, Rules, Tier, resolve
@@ -27,14 +27,14 @@ log = logging.getLogger(__name__)
 _Found = Checkpoint | Located | None
 
 
-class Recall:
+class ReplicaRestore:
     """Rank 0's way to the copies. `team`: the ranks that share the reading.
 
     `restored_from`: the place whose copy was brought back, "" as long as none was. `why_not`: what kept it from that,
     for a refusal's text.
     """
 
-    def __init__(self, config: RunConfig, worker: Worker, team: Team) -> None:
+    def __init__(self, config: RunConfig, worker: Worker, team: SharedReads) -> None:
         self._config, self._run = config, worker.run
         self.team = team
         self.restored_from = self.why_not = ""
@@ -142,7 +142,7 @@ class Recall:
             self.why_not += f"; {why}"
 
 
-def _newest_state(worker: Worker, recall: Recall, snapshot: Located | None) -> _Found:
+def newest_state(worker: Worker, recall: ReplicaRestore, snapshot: Located | None) -> _Found:
     """Only the state that is chosen is read. Logs why others are passed over."""
 
     def load(chosen: Candidate) -> _Found:

@@ -12,13 +12,13 @@ from ciuic.formats.snapshots.records import Located, Tier
 from ciuic.system import files
 from ciuic.trainer.checkpointing.memory.reader import find_snapshot
 from ciuic.trainer.checkpointing.provenance import CONFIG_NAME, changes, code_version
-from ciuic.trainer.checkpointing.restore import Recall, _newest_state
+from ciuic.trainer.checkpointing.restore import ReplicaRestore, newest_state
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import RefusedError
 from ciuic.trainer.runtime.progress import Progress
-from ciuic.trainer.runtime.shared_reads import Team
+from ciuic.trainer.runtime.shared_reads import SharedReads
 from ciuic.trainer.runtime.worker import UNKNOWN_GENERATION, Worker
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class ResumePoint:
 
 
 def agree_on_resume(
-    config: RunConfig, worker: Worker, ranks: Ranks, page: WorkerPage
+    config: RunConfig, worker: Worker, ranks: Ranks, page: ProgressRecord
 ) -> tuple[Worker, ResumePoint]:
     """The worker (its generation known now) and the resume point, recorded durably before anybody trains.
 
@@ -51,8 +51,8 @@ def agree_on_resume(
     Raises:
         RefusedError: on all ranks, when this generation must not train.
     """
-    team = Team(ranks, page)
-    recall = Recall(config, worker, team)
+    team = SharedReads(ranks, page)
+    recall = ReplicaRestore(config, worker, team)
 
     def decided() -> ResumePoint | RefusedError:
         try:
@@ -66,7 +66,7 @@ def agree_on_resume(
     return replace(worker, generation=answer.generation), answer
 
 
-def _decide(worker: Worker, recall: Recall) -> ResumePoint:
+def _decide(worker: Worker, recall: ReplicaRestore) -> ResumePoint:
     if not worker.supervised:
         worker = _next_generation(worker)
     search = find_snapshot(worker, recall.team)
@@ -103,8 +103,8 @@ def _decide(worker: Worker, recall: Recall) -> ResumePoint:
     return point
 
 
-def _choose(worker: Worker, recall: Recall, snapshot: Located | None) -> tuple[ResumePoint, str]:
-    found = _newest_state(worker, recall, snapshot)
+def _choose(worker: Worker, recall: ReplicaRestore, snapshot: Located | None) -> tuple[ResumePoint, str]:
+    found = newest_state(worker, recall, snapshot)
     if isinstance(found, Located):
         point = _point(worker, found.name, found.manifest)
         return replace(point, snapshot=found, saved_step=_saved_step(worker, found.manifest.step)), found.tier

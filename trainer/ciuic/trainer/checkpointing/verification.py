@@ -10,7 +10,7 @@ import xxhash
 
 from ciuic.formats.checkpoints.manifest import ManifestError, Shard, check_shard
 from ciuic.messages import Message
-from ciuic.trainer.runtime.shared_reads import Member, Team
+from ciuic.trainer.runtime.shared_reads import Member, SharedReads
 
 _READ = 4 << 20  # bytes between two signs of progress
 
@@ -25,7 +25,7 @@ class Block:
     xxh3: str
 
 
-def first_flaw(team: Team, directory: Path, shards: Sequence[Shard]) -> str:
+def first_flaw(team: SharedReads, directory: Path, shards: Sequence[Shard]) -> str:
     """The reason that `manifest.examine` gives for these files, "" when they are intact.
 
     Rank 0 confirms what another rank finds: one node with a bad mount must not cost the run its checkpoints. When it
@@ -39,7 +39,7 @@ def first_flaw(team: Team, directory: Path, shards: Sequence[Shard]) -> str:
     return ""
 
 
-def damaged_shards(team: Team, directory: Path, shards: Sequence[Shard]) -> list[Shard]:
+def damaged_shards(team: SharedReads, directory: Path, shards: Sequence[Shard]) -> list[Shard]:
     """All shards that are missing or damaged."""
     found = team.on_all(partial(_flaws_of_share, directory, shards, None))
     paths = {block.shard.path for flaws in found for block, _ in flaws}

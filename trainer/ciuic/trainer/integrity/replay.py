@@ -18,7 +18,7 @@ from ciuic.config import RunConfig
 from ciuic.formats.protocol.integrity import MAX_RANKS, NOT_THE_DATA, Kind, Report
 from ciuic.trainer.data.batches import Window
 from ciuic.trainer.integrity.voting import trace
-from ciuic.trainer.optim.grad_clip import _HUGE, _master_weights
+from ciuic.trainer.optim.grad_clip import HUGE, master_weights
 from ciuic.trainer.optim.step_guard import FaultKind, where
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import NumericsError
@@ -166,7 +166,7 @@ class Replay:
     def _damaged(self) -> tuple[int, ...]:
         """The ranks whose master weights, or else whose working copies, hold an impossible value."""
         working = (getattr(p, "ds_tensor", p) for p in self._engine.module.parameters())
-        return self._first_of([_any_huge(_master_weights(self._engine)), _any_huge(working)])
+        return self._first_of([_any_huge(master_weights(self._engine)), _any_huge(working)])
 
     def _first_of(self, signs: list[bool]) -> tuple[int, ...]:
         """The ranks with the first sign that any rank has."""
@@ -195,4 +195,4 @@ def _record(norms: list[torch.Tensor], gradient: torch.Tensor) -> None:
 
 
 def _any_huge(tensors: Iterable[torch.Tensor]) -> bool:
-    return not all(float(_largest(tensor)) < _HUGE for tensor in tensors if tensor.numel())
+    return not all(float(_largest(tensor)) < HUGE for tensor in tensors if tensor.numel())

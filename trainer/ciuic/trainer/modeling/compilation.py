@@ -17,7 +17,7 @@ from torch._dynamo.exc import FailOnRecompileLimitHit, Unsupported
 from torch.utils.checkpoint import checkpoint
 
 from ciuic.states import Phase
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class CompiledLayers:
         return run(*arguments)
 
     @contextmanager
-    def marking(self, page: WorkerPage) -> Iterator[None]:
+    def marking(self, page: ProgressRecord) -> Iterator[None]:
         """Enter the compile phase whenever torch compiles a forward or backward graph.
 
         It lasts until the pass ends: new kernels are tuned at their first run, and other ranks may compile for longer.

@@ -29,7 +29,7 @@ _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 
 
 @contextmanager
-def _failing_together(ranks: Channel) -> Iterator[None]:
+def failing_together(ranks: Channel) -> Iterator[None]:
     """Raise one rank's error on all ranks, which would otherwise wait for it in their next collective."""
     failure = None
     try:
@@ -52,9 +52,9 @@ class Published:
     def __init__(self, directory: Path, ranks: Channel | None = None) -> None:
         """Raises ConfigError: a file cannot be read."""
         self.directory, self._ranks = directory, ranks or Channel(0, 1)
-        with _failing_together(self._ranks):
+        with failing_together(self._ranks):
             self._open(directory)
-        with _failing_together(self._ranks):  # a file with an optional layer may be missing on one node
+        with failing_together(self._ranks):  # a file with an optional layer may be missing on one node
             if len(self._files) != self._ranks.from_leader(len(self._files)):
                 raise ConfigError(Message("models.folders_differ", path=directory))
 
@@ -81,7 +81,7 @@ class Published:
         Raises:
             ConfigError: some are not.
         """
-        with _failing_together(self._ranks):
+        with failing_together(self._ranks):
             self._check(model)
 
     def _check(self, model: torch.nn.Module) -> None:
@@ -118,7 +118,7 @@ class Published:
         """
         elements = range(target.numel()) if elements is None else elements
         offset = 0
-        with _failing_together(self._ranks):
+        with failing_together(self._ranks):
             for part, place in parts(name, tuple(target.shape)):
                 length, *row = self._files[part].shape
                 width = math.prod(row) or 1

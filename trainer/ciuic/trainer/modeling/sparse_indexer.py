@@ -17,7 +17,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 from transformers import AttentionInterface
 
-from ciuic.config.memory.blocks import _INDEXER_QUERIES
+from ciuic.config.memory.blocks import INDEXER_QUERIES
 from ciuic.config.sections.model import Model
 
 INDEXED = "indexed_sdpa"
@@ -25,7 +25,7 @@ RECORD_POSITIONS = "record_positions"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Look:
+class IndexerPass:
     """One layer's pass: what its indexer was given, and what the attention made of the tokens that it chose.
 
     `chosen`, `weights` and `seen`: (samples, length, chosen); `seen` tells the chosen ones that are not in the future.
@@ -46,11 +46,11 @@ class Indexers:
         self._weight = wanted.indexer_loss_weight
         self._layers = [m for m in model.modules() if type(m).__name__ == "DeepseekV32Attention"]
         self._given: tuple[torch.Tensor, ...] = ()
-        self._looks: list[Look] = []
+        self._looks: list[IndexerPass] = []
         self._watching = False
         for attention in self._layers:
             attention.indexer.register_forward_pre_hook(self._keep, with_kwargs=True)
-            attention.look = partial(self._look, attention.indexer)
+            attention.look = partial(self._record, attention.indexer)
 
     def __bool__(self) -> bool:
         return bool(self._layers)
@@ -60,8 +60,8 @@ class Indexers:
             states, queries = given["hidden_states"].detach(), given["q_resid"].detach()
             self._given = (states, queries, *given["position_embeddings"])
 
-    def _look(self, indexer: Any, weights: torch.Tensor, chosen: torch.Tensor, seen: torch.Tensor) -> None:
-        look = Look(indexer=indexer, given=self._given, chosen=chosen, weights=weights, seen=seen)
+    def _record(self, indexer: Any, weights: torch.Tensor, chosen: torch.Tensor, seen: torch.Tensor) -> None:
+        look = IndexerPass(indexer=indexer, given=self._given, chosen=chosen, weights=weights, seen=seen)
         self._looks.append(look)
 
     @contextmanager
@@ -109,7 +109,7 @@ def indexed_attention(
     if getattr(module, "watched", False):
         indices = indices[..., : key.shape[2]]  # filled up with -1
         chosen, seen = indices.clamp_min(0), indices >= 0
-        module.look(given_weights(query, key, chosen.long(), seen, scaling), chosen, seen)
+        module.poll(given_weights(query, key, chosen.long(), seen, scaling), chosen, seen)
     found = torch.nn.functional.scaled_dot_product_attention(
         query, key, value, attn_mask=attention_mask, dropout_p=dropout, scale=scaling
     )
@@ -150,8 +150,8 @@ def given_weights(
     `query`, `key`: (samples, heads, length, size).
     """
     query, key, portions = query.detach().float(), key.detach().float(), []
-    for at in range(0, query.shape[2], _INDEXER_QUERIES):
-        part = slice(at, at + _INDEXER_QUERIES)
+    for at in range(0, query.shape[2], INDEXER_QUERIES):
+        part = slice(at, at + INDEXER_QUERIES)
         scores = query[:, :, part] @ key.transpose(-1, -2) * scaling
         among = chosen[:, part].unsqueeze(1).expand(-1, query.shape[1], -1, -1)
         scores = scores.gather(-1, among).masked_fill(~seen[:, part].unsqueeze(1), -math.inf)
@@ -159,7 +159,7 @@ def given_weights(
     return torch.cat(portions, dim=1)
 
 
-def distance(look: Look, records: torch.Tensor | None = None) -> torch.Tensor:
+def distance(look: IndexerPass, records: torch.Tensor | None = None) -> torch.Tensor:
     """Kullback-Leibler distance from what the attention gave to what the indexer thought, summed over the tokens.
 
     The scores of all token pairs exist for one chunk of queries at a time; the backward pass recomputes them.
@@ -167,7 +167,7 @@ def distance(look: Look, records: torch.Tensor | None = None) -> torch.Tensor:
     query, key, heads = _projections(look.indexer, *look.given)
     chunked = (query, heads, look.chosen, look.weights, look.seen)
     of_chunk = partial(checkpoint, _token_distances, use_reentrant=False, preserve_rng_state=False)
-    chunks = zip(*(each.split(_INDEXER_QUERIES, dim=1) for each in chunked), strict=True)
+    chunks = zip(*(each.split(INDEXER_QUERIES, dim=1) for each in chunked), strict=True)
     lost = torch.cat([of_chunk(look.indexer.softmax_scale, key, *chunk) for chunk in chunks], dim=1)
     return (lost if records is None else torch.where(records > 0, lost, 0.0)).sum()
 

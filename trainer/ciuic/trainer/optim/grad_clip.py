@@ -15,11 +15,11 @@ from ciuic.trainer.runtime.errors import ConfigError
 
 # Where the ZeRO optimizers keep the float32 weights of this rank, by the name of the attribute.
 _MASTERS = ("single_partition_of_fp32_groups", "fp32_partitioned_groups_flat", "fp32_groups_flat_partition")
-_HUGE = 1e15  # counts as infinite: a flipped exponent bit gives such values, and clipping would hide them
+HUGE = 1e15  # counts as infinite: a flipped exponent bit gives such values, and clipping would hide them
 
 
 @dataclass
-class Watch:
+class UpdateMonitor:
     """What is looked at around an update.
 
     `limit` gives the largest norm of the coming step's gradient; `spike` is the norm that went beyond it (0: none did).
@@ -35,11 +35,11 @@ class Watch:
 
     def passes(self, norm: float) -> bool:
         """Whether the update may happen. Remembers a finite norm that is too large."""
-        self.spike = norm if self.limit() < norm < _HUGE else 0.0
-        return abs(norm) < _HUGE and not self.spike
+        self.spike = norm if self.limit() < norm < HUGE else 0.0
+        return abs(norm) < HUGE and not self.spike
 
 
-def guard_plain_step(optimizer: torch.optim.Optimizer, watch: Watch) -> None:
+def guard_plain_step(optimizer: torch.optim.Optimizer, watch: UpdateMonitor) -> None:
     """Do without ZeRO what ZeRO's optimizers do: norm, clipping, and no update by a gradient that is not finite.
 
     Gradients are reduced by then, so every rank computes the same and comes to the same end.
@@ -58,7 +58,7 @@ def guard_plain_step(optimizer: torch.optim.Optimizer, watch: Watch) -> None:
     optimizer.step = MethodType(step, optimizer)
 
 
-def guard_zero_step(zero: Any, watch: Watch) -> None:
+def guard_zero_step(zero: Any, watch: UpdateMonitor) -> None:
     """Make ZeRO treat a gradient norm beyond the limit like one that is not finite: no update, gradients cleared.
 
     The norm is that of all ranks and the limit the same on all, so they decide alike. No communication of ours.
@@ -91,11 +91,11 @@ def guard_zero_step(zero: Any, watch: Watch) -> None:
         )
 
 
-def _overflow_huge_norms(zero: Any) -> None:
+def overflow_huge_norms(zero: Any) -> None:
     """ZeRO may compute the norm in float64, where a flipped bit does not overflow. This does not wait for the device."""
 
     def capped(norm: Any) -> torch.Tensor:
-        return torch.as_tensor(norm).masked_fill(torch.as_tensor(norm >= _HUGE * zero.loss_scale), math.inf)
+        return torch.as_tensor(norm).masked_fill(torch.as_tensor(norm >= HUGE * zero.loss_scale), math.inf)
 
     if whole := getattr(zero, "scaled_global_norm", None):
         zero.scaled_global_norm = lambda *arguments, **named: capped(whole(*arguments, **named))
@@ -103,7 +103,7 @@ def _overflow_huge_norms(zero: Any) -> None:
         zero._get_norm_groups = lambda: list(map(capped, groups()))  # noqa: SLF001
 
 
-def _guard_bf16_step(zero: Any, watch: Watch) -> None:
+def _guard_bf16_step(zero: Any, watch: UpdateMonitor) -> None:
     """This optimizer keeps its norm to itself, so it is computed once more before it is asked to step."""
     plain = zero.step
 
@@ -182,7 +182,7 @@ def _shrink(gradients: list[torch.Tensor], limit: float, *, divided: bool) -> No
             gradient.mul_(factor)
 
 
-def _master_weights(engine: Any) -> list[torch.Tensor]:
+def master_weights(engine: Any) -> list[torch.Tensor]:
     masters = next(
         (getattr(engine.optimizer, name) for name in _MASTERS if hasattr(engine.optimizer, name)), None
     )
@@ -194,8 +194,8 @@ def weights_are_finite(engine: Any) -> bool:
 
     Under ZeRO each rank looks at its own part; somebody must bring the answers together.
     """
-    tensors = _master_weights(engine)
+    tensors = master_weights(engine)
     with torch.no_grad():
         # A sum is not finite when a term is not; finite weights of a usable size do not add up to infinity.
         sums = [tensor.sum(dtype=torch.float32) for tensor in tensors if tensor.numel()]
-        return all(abs(total) < _HUGE for total in torch.stack(sums).tolist()) if sums else True
+        return all(abs(total) < HUGE for total in torch.stack(sums).tolist()) if sums else True

@@ -4,14 +4,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from ciuic.config.schedule import Course, Pace, annealed_at, pace_after
+from ciuic.config.schedule import LrSchedule, Pace, annealed_at, pace_after
 from ciuic.trainer.optim.param_groups import Group
 
 
 class Rates:
     """The rates of one run. The only state is how far adaptive annealing has come; checkpoints keep it."""
 
-    def __init__(self, course: Course, groups: Sequence[Group]) -> None:
+    def __init__(self, course: LrSchedule, groups: Sequence[Group]) -> None:
         self._course = course
         self._positions = [group.rate for group in groups]
         self._pace = Pace()

@@ -12,7 +12,7 @@ from ciuic.states import Phase
 from ciuic.trainer.profiling.parts import Parts
 from ciuic.trainer.runtime.worker import Worker
 from ciuic_hook.shared.measuring.capture import Capture
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +23,9 @@ _LAST_S = 60.0
 class Profiler:
     """Called by every rank between two steps. All know of every profile, so that all agree on which steps it has."""
 
-    def __init__(self, wanted: Profile, worker: Worker, page: WorkerPage, network: Any, size: int) -> None:
+    def __init__(
+        self, wanted: Profile, worker: Worker, page: ProgressRecord, network: Any, size: int
+    ) -> None:
         self._wanted, self._worker, self._page = wanted, worker, page
         self._network, self._size = network, size
         self._asked: list[Mapping[str, Any]] = []

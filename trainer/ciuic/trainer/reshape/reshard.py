@@ -30,7 +30,7 @@ _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Before:
+class SourceLayout:
     """What wrote a checkpoint: how many ranks, how they laid it out, and the model's parameters (`fingerprint`)."""
 
     directory: Path
@@ -56,7 +56,7 @@ class Before:
 
 
 def carry_into(
-    engine: Any, before: Before, ranks: Ranks, *, allowed: bool, moved: Callable[[], None]
+    engine: Any, before: SourceLayout, ranks: Ranks, *, allowed: bool, moved: Callable[[], None]
 ) -> Change:
     """Load the checkpoint into an engine of another shape; another model's only if that is `allowed`.
 

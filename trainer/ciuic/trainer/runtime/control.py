@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 
@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 class Orders:
     """Which orders are new. Each id is carried out once; ranks without orders simply never want anything."""
 
-    def __init__(self, page: WorkerPage) -> None:
+    def __init__(self, page: ProgressRecord) -> None:
         self._page = page
         self._sequence = 0
         self._done: set[str] = set()
@@ -22,16 +22,16 @@ class Orders:
 
     def checkpoint_wanted(self) -> bool:
         """Whether an order to save now has come since the last call. One load when nothing has come."""
-        self._look()
+        self._poll()
         wanted, self._save = self._save, False
         return wanted
 
     def hot(self) -> Mapping[str, Any]:
         """The settings that were changed while the run trains, as this rank has heard of them."""
-        self._look()
+        self._poll()
         return self._hot
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._page.orders_sequence() == self._sequence:
             return
         self._sequence, found = self._page.orders()

@@ -12,7 +12,7 @@ PER_S = 60.0
 _KEYS = 1000
 
 
-class Sparing(logging.Filter):
+class RepeatLimit(logging.Filter):
     """Lets each message (by its words before the figures are filled in) through so often in a while, and counts the rest.
 
     The next one that passes says how many were left out. No message is lost without being counted.
@@ -40,7 +40,7 @@ class Sparing(logging.Filter):
 def configure(rank: int, *, supervised: bool) -> None:
     """Lines on stderr. Under an agent the node's log adds time, generation and rank."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.addFilter(Sparing())
+    handler.addFilter(RepeatLimit())
     alone = f"%(asctime)s %(levelname)s rank {rank}: %(message)s"
     handler.setFormatter(logging.Formatter("%(levelname)s %(message)s" if supervised else alone))
     root = logging.getLogger()

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ciuic.states import Phase
 from ciuic.trainer.runtime.channel import Channel
 from ciuic_hook.shared.background import Background
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 T = TypeVar("T")
 
@@ -33,10 +33,10 @@ class _Finished:
     result: Any
 
 
-class Team:
+class SharedReads:
     """All ranks. Each calls `lead`; only the work that it runs on rank 0 calls `on_all` and `on_leader`."""
 
-    def __init__(self, ranks: Channel, page: WorkerPage) -> None:
+    def __init__(self, ranks: Channel, page: ProgressRecord) -> None:
         self.member = Member(rank=ranks.rank, size=ranks.size, moved=self._count)
         self._bytes = 0  # that this rank has got through
         self._ranks = ranks

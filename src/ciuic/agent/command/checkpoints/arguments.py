@@ -4,24 +4,24 @@ import re
 from pathlib import Path
 
 from ciuic.config import RunConfig
-from ciuic.config.sections.checkpoint import _STEP, Checkpoint
+from ciuic.config.sections.checkpoint import STEP, Checkpoint
 from ciuic.formats.checkpoints.pattern import CheckpointPattern
 from ciuic.formats.layout import RunDir
 from ciuic.messages import Message
-from ciuic_hook.shared.saves.ledger import ENGINE, Entry
+from ciuic_hook.shared.saves.ledger import ENGINE, LedgerEntry
 
 
-def arguments_for(save: Entry, run: RunDir, config: RunConfig) -> tuple[tuple[str, ...], str]:
+def arguments_for(save: LedgerEntry, run: RunDir, config: RunConfig) -> tuple[tuple[str, ...], str]:
     """The arguments; or none, and why the program must not start."""
     words = config.checkpoint.resume_args
-    if any(map(_STEP.search, words)):
+    if any(map(STEP.search, words)):
         if (step := _step_of(save, run, config)) is None:
             return (), Message("resume.step_unknown", path=save.path, run=run.run_id)
-        words = [_STEP.sub(str(step), word) for word in words]
+        words = [STEP.sub(str(step), word) for word in words]
     return tuple(word.replace("{checkpoint}", save.path) for word in words), ""
 
 
-def _step_of(save: Entry, run: RunDir, config: RunConfig) -> int | None:
+def _step_of(save: LedgerEntry, run: RunDir, config: RunConfig) -> int | None:
     """By the current settings, so that a user can correct them after the save."""
     settings = config.checkpoint
     if not settings.foreign_glob:  # the program may name its checkpoints by another count than ours

@@ -22,9 +22,9 @@ from ciuic_hook.shared import atomic
 from ciuic_hook.shared.saves import ledger as entries
 from ciuic_hook.shared.saves.fallback import discard_entries, store_entries, unrecorded
 from ciuic_hook.shared.saves.ledger import (
-    Entry,
     EntryReader,
     Kind,
+    LedgerEntry,
     Settings,
     avoided_saves,
     by_training,
@@ -36,13 +36,13 @@ from ciuic_hook.shared.training.trials import MAY_DIVERGE
 _BEFORE_EXIT = {Kind.BEHIND, Kind.CHECKED, Kind.REJECTED}
 
 
-def _outdated_by(added: list[Entry], read: Callable[[], list[Entry]]) -> list[Entry]:
+def _outdated_by(added: list[LedgerEntry], read: Callable[[], list[LedgerEntry]]) -> list[LedgerEntry]:
     trainings = {item.training for item in added if item.kind in {Kind.SAVING, Kind.SAVED, Kind.RELEASED}}
     found = indexed(read() if trainings else ())
     return found.released + entries.outdated([item for item in found if item.training in trainings])
 
 
-def _named_paths(run: RunDir, config: RunConfig) -> list[str]:
+def named_paths(run: RunDir, config: RunConfig) -> list[str]:
     """The working directory, and whatever the pattern and the command's words would name as paths."""
     job, fixed = config.job, re.split(r"[*?\[]", config.checkpoint.foreign_glob)[0]
     named = ["", fixed.rpartition("/")[0], *(word.rpartition("=")[2] for word in job.command)]
@@ -55,14 +55,14 @@ class Ledger:
     def __init__(self, run: RunDir) -> None:
         self._run, self._directory = run, run.saves
         self._reader = EntryReader(str(run.saves), nfs.open_shared)
-        self._listed: list[Entry] | None = None
+        self._listed: list[LedgerEntry] | None = None
 
-    def read(self) -> list[Entry]:
+    def read(self) -> list[LedgerEntry]:
         if self._listed is not None:
             return self._listed
         return self._reader.shared() if self._exists() else []
 
-    def _poll(self) -> list[Entry]:
+    def _poll(self) -> list[LedgerEntry]:
         return self._reader._poll() if self._exists() else []  # noqa: SLF001
 
     def _exists(self) -> bool:
@@ -77,7 +77,7 @@ class Ledger:
         finally:
             self._listed = None
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: LedgerEntry) -> None:
         try:
             self._write(entry)
         except OSError:
@@ -86,12 +86,12 @@ class Ledger:
         else:
             self._prune_after([entry])
 
-    def _store(self, own: list[Entry]) -> bool:
+    def _store(self, own: list[LedgerEntry]) -> bool:
         """Keep entries of one training outside the ledger, for `_adopt`."""
         start = entries.of_kind(self.read(), Kind.STARTED, own[0].training)[:1]
         return store_entries(str(self._run.path), start + own)
 
-    def _unrecorded(self, config: RunConfig) -> list[Entry]:
+    def _unrecorded(self, config: RunConfig) -> list[LedgerEntry]:
         return unrecorded(str(self._run.path), self._folders(config), self.read())
 
     def _adopt(self, config: RunConfig, *, completed: bool = False) -> None:
@@ -104,31 +104,31 @@ class Ledger:
 
     def _folders(self, config: RunConfig) -> set[str]:
         """A folder that is missing on NFS is not looked up. Its parent may still hold the store beside it."""
-        folders = {*(item.folder for item in self.read()), *_named_paths(self._run, config)}
+        folders = {*(item.folder for item in self.read()), *named_paths(self._run, config)}
         listings = nfs.Listings()
         nearest = (str(Path(folder).parent) if listings.lack(folder) else folder for folder in folders)
         return {folder for folder in nearest if not listings.lack(folder)}
 
-    def _write(self, entry: Entry) -> None:
+    def _write(self, entry: LedgerEntry) -> None:
         self._listed = None
         nfs.make_directory(self._directory)
         files.replace_file(self._path(entry), json.dumps(asdict(entry)).encode())
 
-    def _prune_after(self, added: list[Entry]) -> None:
+    def _prune_after(self, added: list[LedgerEntry]) -> None:
         for item in _outdated_by(added, self.read):
             self._remove(item)
 
-    def _remove(self, entry: Entry) -> None:
+    def _remove(self, entry: LedgerEntry) -> None:
         self._listed = None
         self._path(entry).unlink(missing_ok=True)
         if entry.kind is Kind.DOUBTED:  # or a doubt that was cleared would be adopted
             discard_entries(str(self._run.path), [entry.folder], entry)
 
-    def _path(self, entry: Entry) -> Path:
+    def _path(self, entry: LedgerEntry) -> Path:
         return Path(entries.entry_path(str(self._directory), entry.name))
 
 
-class Mailbox:
+class SharedMemoryLedger:
     """The copy in shared memory, which a container sees without a bind mount."""
 
     def __init__(
@@ -139,8 +139,8 @@ class Mailbox:
         self._ledger = Ledger(run)
         self._reader = EntryReader(self._directory)
         self._exchanged: set[str] = set()
-        self._filled: list[Entry] | None = None  # the listings that are dealt with
-        self._emptied: list[Entry] | None = None
+        self._filled: list[LedgerEntry] | None = None  # the listings that are dealt with
+        self._emptied: list[LedgerEntry] | None = None
         self.remove()  # what a killed agent left
 
     def fill(self, generation: int, *, periodic: bool = False) -> None:
@@ -212,7 +212,7 @@ class Mailbox:
         with contextlib.suppress(OSError):
             Path(self._directory).parent.rmdir()
 
-    def _record_resume(self, entry: Entry) -> None:
+    def _record_resume(self, entry: LedgerEntry) -> None:
         """A generation resumes where its first unfinished training does."""
         if entry.kind is Kind.CHECKED and (check := check_from(entry.source)):
             record_check(self._run, *entry.at, check)

@@ -5,14 +5,14 @@ from pathlib import Path
 
 from ciuic.system import files
 from ciuic_hook.shared.programs import MARKER
-from ciuic_hook.shared.saves.ledger import Entry
+from ciuic_hook.shared.saves.ledger import LedgerEntry
 from ciuic_hook.shared.saves.protection import Protection
 
 _MOST_BYTES = 4096
 _POINTER = re.compile(r"(latest|last)([-_]?(checkpoint|ckpt|step|iter)\w*)?(\.txt)?")
 
 
-def repoint(removed: Path, save: Entry | None, protection: Protection) -> None:
+def repoint(removed: Path, save: LedgerEntry | None, protection: Protection) -> None:
     """Make the pointers beside `removed` name `save` instead. Without a checkpoint they are set aside too."""
     for pointer in [*removed.parent.glob("latest*"), *removed.parent.glob("last*")]:
         if pointer.is_symlink():

@@ -11,7 +11,7 @@ from typing import Any
 from ciuic.agent.command.checkpoints.arguments import arguments_for
 from ciuic.agent.command.checkpoints.ledger import Ledger
 from ciuic.agent.command.checkpoints.pointers import repoint
-from ciuic.agent.command.checkpoints.recall import Recall
+from ciuic.agent.command.checkpoints.recall import ScriptReplicaRestore
 from ciuic.agent.command.checkpoints.scanner import (
     Candidate,
     PatternScanner,
@@ -34,8 +34,8 @@ from ciuic_hook.shared.saves.interrupted import complete_saves
 from ciuic_hook.shared.saves.ledger import (
     BEFORE_JUMP,
     PATTERN,
-    Entry,
     Kind,
+    LedgerEntry,
     avoided_saves,
     described_program,
     doubt_entry,
@@ -92,7 +92,7 @@ class CheckpointProtector:
         self._protection = Protection(str(run.path))
         self._releaser = Releaser(self._protection, self._ledger._write)  # noqa: SLF001
         self._released: set[str] = set()
-        self._followed: list[Entry] = []
+        self._followed: list[LedgerEntry] = []
         self._scanner: PatternScanner | None = None
         if settings.foreign_glob:
             base = Path(config.job.workdir or run.path)
@@ -104,10 +104,10 @@ class CheckpointProtector:
         self._moved: Moved | None = None
         self._measure_at = 0.0
         self.saving = False  # the last scan found a match that has just changed and is not complete
-        self._restart: Entry | None = None  # the save that this generation was given
+        self._restart: LedgerEntry | None = None  # the save that this generation was given
         self._trust = Trust()
-        self._finite: Entry | None = None  # the newest protected match that is known to be finite
-        self._first_doubted: Entry | None = None  # the best there is, while there is no such match
+        self._finite: LedgerEntry | None = None  # the newest protected match that is known to be finite
+        self._first_doubted: LedgerEntry | None = None  # the best there is, while there is no such match
 
     @property
     def has_checkpoints(self) -> bool:
@@ -131,9 +131,9 @@ class CheckpointProtector:
         self._failing = False
         return self._accept_edit() and self._choose(known)
 
-    def _choose(self, known: Entry | None) -> bool:
+    def _choose(self, known: LedgerEntry | None) -> bool:
         """`known`: the start that was already known to have fallen behind."""
-        recall = Recall(self._run, self._config, self._protection, self._tell)
+        recall = ScriptReplicaRestore(self._run, self._config, self._protection, self._tell)
         recall.take_over()
         entries = self._ledger.read()
         behind = _fell_behind(entries)
@@ -282,7 +282,7 @@ class CheckpointProtector:
                 return str(match.checkpoint)
         return ""
 
-    def _passed_over(self, save: Entry | None) -> dict[str, list[int]]:
+    def _passed_over(self, save: LedgerEntry | None) -> dict[str, list[int]]:
         """Matches that are newer than `save` and count only once they are written again."""
         if self._scanner is None or _hook_resumes(entries := self._ledger.read()):
             return {}
@@ -292,7 +292,7 @@ class CheckpointProtector:
         paths = [item.path for item in later if save or self._is_own(item.path, entries)]
         return {str(path): last_change(str(path)) for path in paths}
 
-    def _is_own(self, path: Path, entries: list[Entry]) -> bool:
+    def _is_own(self, path: Path, entries: list[LedgerEntry]) -> bool:
         assert self._scanner is not None
         baseline, found = newest(entries, Kind.BASELINE), stamp(str(path))
         if baseline is not None and baseline.path == self._scanner.pattern.text:
@@ -334,7 +334,7 @@ class CheckpointProtector:
             self._review()
             self._protect_finite(ended=ended)
 
-    def _record_all(self, complete: list[Candidate], entries: list[Entry], *, copy: bool) -> bool:
+    def _record_all(self, complete: list[Candidate], entries: list[LedgerEntry], *, copy: bool) -> bool:
         """As `_record`. Of a backlog, most checkpoints get no entry: the newer ones would displace it at once."""
         for index, candidate in enumerate(complete):
             candidate.settled = True
@@ -348,7 +348,7 @@ class CheckpointProtector:
                 return False
         return True
 
-    def _is_superseded(self, previous: Entry, candidate: Candidate, successor: Candidate) -> bool:
+    def _is_superseded(self, previous: LedgerEntry, candidate: Candidate, successor: Candidate) -> bool:
         """False if it shows that the program reuses names, or may be the last one that is known to be finite."""
         steps = [previous.step or 0, candidate.match.step or 0, successor.match.step or 0]
         finite, successor_finite = (
@@ -357,7 +357,7 @@ class CheckpointProtector:
         )
         return (previous.rewritten or steps == sorted(steps)) and (successor_finite or not finite)
 
-    def _record(self, candidate: Candidate, entries: list[Entry], *, protect: bool, copy: bool) -> bool:
+    def _record(self, candidate: Candidate, entries: list[LedgerEntry], *, protect: bool, copy: bool) -> bool:
         """False if the program has started over. Without `copy`, that is left to the next start."""
         save, saves = self._save_of(candidate), of_kind(entries, Kind.SAVED, PATTERN)
         if saves:
@@ -389,7 +389,7 @@ class CheckpointProtector:
             self._give_way(save)
         return True
 
-    def _save_of(self, candidate: Candidate) -> Entry:
+    def _save_of(self, candidate: Candidate) -> LedgerEntry:
         path = candidate.match.checkpoint
         facts: dict[str, Any] = {"folder": str(path.parent), "path": str(path), "step": candidate.match.step}
         facts["signature"] = candidate.marker  # it goes with a replica, whose marker must be written again
@@ -398,7 +398,7 @@ class CheckpointProtector:
 
     # -- NaN
 
-    def _begin_trust(self, save: Entry | None) -> None:
+    def _begin_trust(self, save: LedgerEntry | None) -> None:
         """While an earlier match is still protected, nothing has shown that `save` is finite."""
         trusted = trusted_saves(self._ledger.read(), PATTERN)
         earlier = [item for item in trusted if save and item.name < save.name and self._protection.find(item)]
@@ -430,7 +430,9 @@ class CheckpointProtector:
             self._ledger.add(finite)
             self._release_before(saves[-1] if saves else finite)
 
-    def _withdraw(self, doubted: list[Entry], entries: list[Entry], save: Entry | None) -> None:
+    def _withdraw(
+        self, doubted: list[LedgerEntry], entries: list[LedgerEntry], save: LedgerEntry | None
+    ) -> None:
         """Hide what may hold NaN from a program that looks for its newest checkpoint by itself."""
         paths = [Path(item.folder, Path(name).parts[0]) for item in doubted for name in item.files]
         if self._scanner is not None and not _hook_resumes(entries):  # only the newest have entries
@@ -449,7 +451,7 @@ class CheckpointProtector:
 
     # -- protection
 
-    def _protect(self, save: Entry, *, link: bool, release: bool = True) -> bool | None:
+    def _protect(self, save: LedgerEntry, *, link: bool, release: bool = True) -> bool | None:
         """Whether the checkpoint is kept; None if it is not there any more."""
         if not self._settings.protect or save.name == self._tried or not os.path.isdir(save.folder):  # noqa: PTH112
             return False
@@ -473,12 +475,12 @@ class CheckpointProtector:
                 return True
         return False
 
-    def _give_way(self, save: Entry) -> None:
+    def _give_way(self, save: LedgerEntry) -> None:
         """The last finite checkpoint stays while a restart from it may follow."""
         doubtful = self._avoids_nan and self._finiteness().doubtful
         self._protection.give_way(save, [self._finite.name] if doubtful and self._finite else ())
 
-    def _release_before(self, save: Entry) -> None:
+    def _release_before(self, save: LedgerEntry) -> None:
         """Without steps nothing shows that a restart has resumed, so the checkpoint that it was given stays."""
         entries = self._ledger.read()
         if not self._protection.find(save) or (newest(entries, Kind.SAVED) or save).name > save.name:
@@ -506,7 +508,7 @@ class CheckpointProtector:
             self._releaser.follow(entries, self._at, but=start.training)  # a failure may still follow it
             self._releaser.sweep()
 
-    def _unprotected(self, save: Entry, error: OSError) -> None:
+    def _unprotected(self, save: LedgerEntry, error: OSError) -> None:
         if not self._failing:
             self._failing = True
             self._tell(Message("resume.unprotected", path=save.path, error=str(error)))
@@ -542,7 +544,7 @@ class CheckpointProtector:
         )
         return True
 
-    def _usable(self, save: Entry, tier: Tier) -> bool:
+    def _usable(self, save: LedgerEntry, tier: Tier) -> bool:
         if tier is Tier.DISK:
             return not damaged(save)
         visible = save.training == PATTERN or Path(save.folder).parent.is_dir()
@@ -556,7 +558,7 @@ class CheckpointProtector:
             save.training not in OBSERVED or not Path(save.folder).is_dir() or not damaged(save, exact=False)
         )
 
-    def _restore(self, save: Entry) -> bool:
+    def _restore(self, save: LedgerEntry) -> bool:
         for link in (False, True) if save.training == PATTERN else (True,):  # a copy may find no room
             try:
                 return self._protection.restore(save, link=link)
@@ -564,7 +566,7 @@ class CheckpointProtector:
                 self._unprotected(save, error)
         return False
 
-    def _chooses(self, entries: list[Entry]) -> bool:
+    def _chooses(self, entries: list[LedgerEntry]) -> bool:
         """Whether the program looks for its newest checkpoint by itself. Otherwise nothing needs to be moved."""
         if self._settings.resume == "self":
             return True
@@ -573,7 +575,9 @@ class CheckpointProtector:
             return bool(start and restart and start.at < restart.at)
         return not any("{checkpoint}" in word or "{step}" in word for word in self._settings.resume_args)
 
-    def _interrupted(self, entries: list[Entry], save: Entry | None, remains: list[Path]) -> list[Path]:
+    def _interrupted(
+        self, entries: list[LedgerEntry], save: LedgerEntry | None, remains: list[Path]
+    ) -> list[Path]:
         """The saves that are proven half-written and in the way. Accelerate refuses to save into one."""
         chooses, scanner = self._chooses(entries), self._scanner
         paths = [Path(item.path) for item in unfinished(entries) if chooses or item.training in OBSERVED]
@@ -599,7 +603,7 @@ class CheckpointProtector:
         ahead = (item for item in found if item.match.step is None or item.match.step > step)
         return paths + [item.match.checkpoint for item in ahead if was_interrupted(item, save)]
 
-    def _set_aside(self, paths: list[Path], save: Entry | None, code: str) -> None:
+    def _set_aside(self, paths: list[Path], save: LedgerEntry | None, code: str) -> None:
         whole = {Path(save.folder, name) for name in save.files} if save else set()
         for path in dict.fromkeys(paths):
             if path.exists() and not any(file.is_relative_to(path) for file in whole):
@@ -608,20 +612,20 @@ class CheckpointProtector:
                 if save is None or save.training == PATTERN:  # DeepSpeed's `latest` has been restored
                     repoint(path, save, self._protection)
 
-    def _entry(self, kind: Kind, **facts: Any) -> Entry:
+    def _entry(self, kind: Kind, **facts: Any) -> LedgerEntry:
         serial = max([time.time_ns(), *(it.serial + 1 for it in self._ledger.read()[-1:])])  # clocks go back
-        return Entry(kind=kind, attempt=self._at[0], generation=self._at[1], serial=serial, **facts)
+        return LedgerEntry(kind=kind, attempt=self._at[0], generation=self._at[1], serial=serial, **facts)
 
     def _add(self, kind: Kind, **facts: Any) -> None:
         self._ledger.add(self._entry(kind, **facts))
 
 
-def _has_own_name(save: Entry) -> bool:
+def _has_own_name(save: LedgerEntry) -> bool:
     """Whether the program's next save will go to other files."""
     return save.step is not None and not save.rewritten
 
 
-def _may_link(save: Entry, saves: list[Entry]) -> bool:
+def _may_link(save: LedgerEntry, saves: list[LedgerEntry]) -> bool:
     """The first is copied: only a second name shows that the program does not write in place."""
     return _has_own_name(save) and any(item.path != save.path for item in saves)
 
@@ -630,33 +634,33 @@ def _is_tight(candidate: Candidate) -> bool:
     return free_space(str(candidate.match.checkpoint.parent)) < _ROOMY * candidate.size
 
 
-def _is_passed_over(path: Path, entries: list[Entry]) -> bool:
+def _is_passed_over(path: Path, entries: list[LedgerEntry]) -> bool:
     known = restart.files.get(str(path)) if (restart := newest(entries, Kind.RESTART)) else None
     return bool(known) and known == last_change(str(path))
 
 
-def _hook_resumes(entries: list[Entry]) -> bool:
+def _hook_resumes(entries: list[LedgerEntry]) -> bool:
     start = newest(entries, Kind.STARTED)
     return start is not None and is_resumed(start.framework) and not start.reason
 
 
-def _last_end(entries: list[Entry]) -> Entry | None:
+def _last_end(entries: list[LedgerEntry]) -> LedgerEntry | None:
     """None once another start has been prepared."""
     return newest([item for item in entries if item.kind in {Kind.ENDED, Kind.RESTART}][-1:], Kind.ENDED)
 
 
-def _fell_behind(entries: list[Entry]) -> Entry | None:
+def _fell_behind(entries: list[LedgerEntry]) -> LedgerEntry | None:
     """If the last start did, what it has written does not count."""
     behind, restart = newest(entries, Kind.BEHIND), newest(entries, Kind.RESTART)
     return None if behind and restart and restart.name > behind.name else behind
 
 
-def _unsaved_since_restart(entries: list[Entry], previous: Entry | None) -> bool:
+def _unsaved_since_restart(entries: list[LedgerEntry], previous: LedgerEntry | None) -> bool:
     restart = newest(entries, Kind.RESTART)
     return restart is not None and previous is not None and restart.save == previous.name
 
 
-def _is_older(candidate: Candidate, previous: Entry | None) -> bool:
+def _is_older(candidate: Candidate, previous: LedgerEntry | None) -> bool:
     """By the times of its files."""
     if previous is None:
         return False
@@ -665,13 +669,13 @@ def _is_older(candidate: Candidate, previous: Entry | None) -> bool:
     return same or candidate.order < (written, previous.step or 0)
 
 
-def _is_old(candidate: Candidate, previous: Entry | None) -> bool:
+def _is_old(candidate: Candidate, previous: LedgerEntry | None) -> bool:
     """By its times or its content. The newest save is recorded again when its times have changed."""
     earlier = previous is not None and str(candidate.match.checkpoint) != previous.path
     return _is_older(candidate, previous) or (earlier and _same_content(candidate.match, previous))
 
 
-def _same_content(match: Match, newest_save: Entry | None) -> bool:
+def _same_content(match: Match, newest_save: LedgerEntry | None) -> bool:
     """Whether only its times have changed since it was recorded.
 
     An NFS 4.2 server gives files the current time when it restarts or loses the node that wrote them.

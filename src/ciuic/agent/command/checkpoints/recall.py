@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from ciuic.agent.command.checkpoints.ledger import Ledger, _named_paths
+from ciuic.agent.command.checkpoints.ledger import Ledger, named_paths
 from ciuic.config import RunConfig
 from ciuic.formats.checkpoints.manifest import Manifest, ManifestError
 from ciuic.formats.layout import RunDir
 from ciuic.formats.run_id import has_id
 from ciuic.messages import Message, join
 from ciuic.replicas import target
-from ciuic.replicas.fetch import _aside, _manifest, _right, stage_shard
+from ciuic.replicas.fetch import _aside, _manifest, right, stage_shard
 from ciuic.replicas.rate_limit import Pace
 from ciuic.replicas.report import read_report
 from ciuic.replicas.saves import Fact, age, command_digest, copies_in, copy_name, counts, origin_of
@@ -23,13 +23,13 @@ from ciuic.replicas.store import Store, StoreError, Trouble
 from ciuic.system import files
 from ciuic_hook.shared.run_name import unique_name
 from ciuic_hook.shared.saves.access import access_of, make_folders, make_private, restore_access
-from ciuic_hook.shared.saves.ledger import Entry, Kind, newest, of_kind, trusted_saves
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, newest, of_kind, trusted_saves
 from ciuic_hook.shared.saves.protection import Protection, damaged, stamps
 
 _EARLIER_RUNS = 20  # of the same name, that a first start looks at
 
 
-class Recall:
+class ScriptReplicaRestore:
     """For one start. `restored_from`: the copy that was fetched. `refusal`: why the job must not start."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Recall:
         elif not named and not any(self._run.attempts.glob("*/go-g*.json")):
             self._look_for_lost_run()
 
-    def replace_lost(self, wanted: Entry, local: Entry | None) -> Entry | None:
+    def replace_lost(self, wanted: LedgerEntry, local: LedgerEntry | None) -> LedgerEntry | None:
         """What to resume from, given the newest checkpoint and what the protector found in its place."""
         if not self._kinds or not damaged(wanted) or (local is wanted and self._protection._intact(wanted)):  # noqa: SLF001
             return local
@@ -90,7 +90,7 @@ class Recall:
             return None
         return None if report is None or (report.sending and not report.newest) else bool(report.newest)
 
-    def _in_place_of(self, lost: Entry, save: Entry) -> Entry:
+    def _in_place_of(self, lost: LedgerEntry, save: LedgerEntry) -> LedgerEntry:
         """Record it as the newest, so that the hook and the supervisor choose it too."""
         save = replace(
             save, attempt=lost.attempt, generation=lost.generation, serial=lost.serial + 1, kept=""
@@ -103,7 +103,7 @@ class Recall:
             self._tell(Message("copies.older", lost=lost.path, path=save.path))
         return save
 
-    def _adopt(self, save: Entry) -> None:
+    def _adopt(self, save: LedgerEntry) -> None:
         """Attempt 0 sorts before everything that this run records."""
         for serial, fact in enumerate(item for item in self._earlier if item.kind != "saved"):
             self._ledger.add(replace(_entry(fact), serial=serial, path=""))
@@ -143,7 +143,9 @@ class Recall:
                 self._problems.append(error.args[0])
         return sorted(found, key=lambda item: age(item[2]), reverse=True)
 
-    def _fetch(self, run_id: str, store: Store, pace: Pace, name: str, training: str = "") -> Entry | None:
+    def _fetch(
+        self, run_id: str, store: Store, pace: Pace, name: str, training: str = ""
+    ) -> LedgerEntry | None:
         """No file is replaced before all have been verified."""
         if store.where in self._silent:
             return None
@@ -186,12 +188,12 @@ class Recall:
         for shard in manifest.shards:
             path = folder / shard.path
             visible = any(not str(path.relative_to(root)).startswith(".") for root in roots)
-            if path not in own and not (visible and (not os.path.lexists(path) or _right(path, shard))):
+            if path not in own and not (visible and (not os.path.lexists(path) or right(path, shard))):
                 return False
         return True
 
-    def _roots(self, saves: list[Entry]) -> Iterator[Path]:
-        yield from map(Path, _named_paths(self._run, self._config))
+    def _roots(self, saves: list[LedgerEntry]) -> Iterator[Path]:
+        yield from map(Path, named_paths(self._run, self._config))
         for save in saves:
             yield Path(os.path.normpath(Path(self._config.job.workdir or self._run.path, save.folder)))
 
@@ -199,7 +201,7 @@ class Recall:
         self, store: Store, pace: Pace, staging: Path, manifest: Manifest, changed: dict[str, int]
     ) -> None:
         folder = staging.parents[1]
-        wrong = [shard for shard in manifest.shards if not _right(folder / shard.path, shard)]
+        wrong = [shard for shard in manifest.shards if not right(folder / shard.path, shard)]
         access = {path: value for item in self._entries for path, value in item.access.items()}
         if wrong:
             make_folders(str(folder), access)
@@ -223,5 +225,5 @@ class Recall:
         return join(self._problems[:3]) or Message("copies.none")
 
 
-def _entry(fact: Fact) -> Entry:
-    return Entry(**{**fact.model_dump(), "kind": Kind(fact.kind)}, attempt=0, generation=0)
+def _entry(fact: Fact) -> LedgerEntry:
+    return LedgerEntry(**{**fact.model_dump(), "kind": Kind(fact.kind)}, attempt=0, generation=0)

@@ -14,7 +14,7 @@ from ciuic.formats.checkpoints.pattern import CheckpointPattern, Match
 from ciuic.system.nfs import open_shared
 from ciuic.system.process_tree import all_pids, read_process, written_by
 from ciuic_hook.shared.saves.formats import is_whole
-from ciuic_hook.shared.saves.ledger import Entry
+from ciuic_hook.shared.saves.ledger import LedgerEntry
 from ciuic_hook.shared.saves.protection import SMALL, stamp, stamps
 
 _LOGS = (".log", ".out", ".err", ".jsonl", ".csv", ".wandb")
@@ -97,7 +97,7 @@ class PatternScanner:
         return unsettled
 
 
-def is_complete(candidate: Candidate, saves: Sequence[Entry], quiet_s: float, *, ended: bool) -> bool:
+def is_complete(candidate: Candidate, saves: Sequence[LedgerEntry], quiet_s: float, *, ended: bool) -> bool:
     """Judged by the files' formats, by who writes them, and against the run's earlier checkpoints.
 
     `ended`: no process of the job is left.
@@ -137,7 +137,7 @@ def _inspect(candidate: Candidate, quiet_s: float, *, ended: bool) -> None:
         candidate.closed = candidate.at_rest and not candidate.writers
 
 
-def was_interrupted(candidate: Candidate, previous: Entry | None) -> bool:
+def was_interrupted(candidate: Candidate, previous: LedgerEntry | None) -> bool:
     """After the program's end: whether it was writing one of the files. That others are missing proves nothing."""
     known = {re.sub(r"\d+", "", name): size for name, (size, _) in previous.files.items()} if previous else {}
     for name, (size, _) in candidate.files.items():
@@ -150,13 +150,13 @@ def was_interrupted(candidate: Candidate, previous: Entry | None) -> bool:
     return False
 
 
-def _has_full_size(candidate: Candidate, previous: Entry) -> bool:
+def _has_full_size(candidate: Candidate, previous: LedgerEntry) -> bool:
     marked = candidate.match.path != candidate.match.checkpoint
     large = candidate.size >= _SHRINKS_TO * sum(size for size, _ in previous.files.values())
     return len(candidate.files) >= len(previous.files) and (candidate.verified or marked or large)
 
 
-def _partly_rewritten(candidate: Candidate, saves: Sequence[Entry]) -> bool:
+def _partly_rewritten(candidate: Candidate, saves: Sequence[LedgerEntry]) -> bool:
     """Whether a folder that is saved in place mixes two saves. Some of its files may be written only once."""
     previous, before = saves[-1], saves[-2].files if len(saves) > 1 else {}
     if previous.path != str(candidate.match.checkpoint):

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from ciuic_hook.shared.saves.ledger import Entry
+from ciuic_hook.shared.saves.ledger import LedgerEntry
 
 _LATE_S = 2.0  # a checkpoint is seen at most this long after it was written
 REMEMBERED = 16  # more than the run directory has entries for
@@ -24,14 +24,14 @@ class Finiteness:
         None  # weights with NaN were replaced then, so later evidence is not about them
     )
 
-    def covers(self, save: Entry, seen_at: float) -> bool:
+    def covers(self, save: LedgerEntry, seen_at: float) -> bool:
         """Whether this checkpoint is finite. A number in its name that is far from the step counts something else."""
         by_step = (
             save.step is not None and not save.rewritten and save.step < self.finite_step <= 2 * save.step
         )
         return self._checked(save) or by_step or (self.finite_at is not None and seen_at < self.finite_at)
 
-    def gives_up(self, save: Entry, seen_at: float) -> bool:
+    def gives_up(self, save: LedgerEntry, seen_at: float) -> bool:
         """Whether nothing can show any more that this checkpoint is finite."""
         return (
             self.abandoned_at is not None
@@ -39,10 +39,10 @@ class Finiteness:
             and not self._checked(save)
         )
 
-    def confirms(self, save: Entry, seen_at: float) -> bool:
+    def confirms(self, save: LedgerEntry, seen_at: float) -> bool:
         return self.covers(save, seen_at) and not self.gives_up(save, seen_at)
 
-    def _checked(self, save: Entry) -> bool:
+    def _checked(self, save: LedgerEntry) -> bool:
         return not self.files.isdisjoint(map(tuple, save.files.values()))
 
 
@@ -52,17 +52,17 @@ class Trust:
     `finite`: the newest one that is known to be finite. `loaded`: a later one, from which the program starts.
     """
 
-    def __init__(self, finite: Entry | None = None, loaded: Entry | None = None) -> None:
+    def __init__(self, finite: LedgerEntry | None = None, loaded: LedgerEntry | None = None) -> None:
         self.finite = finite
-        self._open: list[tuple[Entry, float]] = [(loaded, 0.0)] if loaded else []
+        self._open: list[tuple[LedgerEntry, float]] = [(loaded, 0.0)] if loaded else []
         self._doubted: set[str] = set()
 
-    def add(self, save: Entry, seen_at: float, known: Finiteness) -> None:
+    def add(self, save: LedgerEntry, seen_at: float, known: Finiteness) -> None:
         if known.finite_at is None and not known.doubtful:  # it may never give a sign
             self.finite, self._open = save, []
         self._open = [*self._open[-REMEMBERED:], (save, seen_at)]
 
-    def review(self, known: Finiteness) -> tuple[list[Entry], list[Entry]]:
+    def review(self, known: Finiteness) -> tuple[list[LedgerEntry], list[LedgerEntry]]:
         """The checkpoints that are now in doubt, and those that no longer are."""
         lost = [save for save, seen_at in self._open if known.gives_up(save, seen_at)]
         self._open = [(save, seen_at) for save, seen_at in self._open if save not in lost]

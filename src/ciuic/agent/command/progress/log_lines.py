@@ -9,7 +9,7 @@ from ciuic_hook.shared.programs import LOG_FORMATS, TRAINER_LOG
 _LONGEST = 8192  # characters of a line that are read
 _LONGEST_FOR_PATTERN = 1024  # a user's pattern may backtrack
 _LARGEST_STEP = 2**62
-_ESCAPE = re.compile(r"\x1b\[[0-9;?]{0,32}[A-Za-z]")
+ESCAPE = re.compile(r"\x1b\[[0-9;?]{0,32}[A-Za-z]")
 _LINE_BREAK = re.compile(r"[\r\n]")
 _TRAINER_STEP, _TRAINER_LOSS, _TRAINER_END = map(
     re.compile, (TRAINER_LOG.step, TRAINER_LOG.loss, TRAINER_LOG.end)
@@ -49,7 +49,7 @@ class LogProgress:
         """The progress in this line, which may hold several drawings of a bar; None if it tells none."""
         found = None
         for part in _LINE_BREAK.split(line):
-            mark = self._read(_ESCAPE.sub("", part[:_LONGEST])) if part else None
+            mark = self._read(ESCAPE.sub("", part[:_LONGEST])) if part else None
             found = _merged(found, mark)
         return found
 

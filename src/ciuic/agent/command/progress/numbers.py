@@ -4,7 +4,7 @@ import math
 import re
 from dataclasses import dataclass
 
-from ciuic.agent.command.progress.log_lines import _ESCAPE
+from ciuic.agent.command.progress.log_lines import ESCAPE
 from ciuic.formats.log_formats.steps import current_step
 from ciuic_hook.shared.programs import NUMBER
 
@@ -33,7 +33,7 @@ def numbers_in(line: str) -> Numbers | None:
     lower = line.lower()
     if "loss" not in lower and "norm" not in lower and "损失" not in line:
         return None
-    line = _ESCAPE.sub("", line).replace("：", ":").replace("\xa0", " ")
+    line = ESCAPE.sub("", line).replace("：", ":").replace("\xa0", " ")
     other = _NOT_TRAINING.search(line)
     losses = [float(item[1]) for item in _LOSS.finditer(line) if not other or item.start() < other.start()]
     norm, step = _NORM.search(line), current_step(line)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ciuic.agent.command.ranks.parents import Parent
 from ciuic.agent.command.ranks.tracker import Rank
-from ciuic.agent.workers.activity import Effort
+from ciuic.agent.workers.activity import ActivityMeter
 from ciuic.config.sections.monitor import Monitor
 from ciuic.formats.protocol.exits import WorkerExit
 from ciuic.system.process_tree import Table, descendants, read_text
@@ -32,7 +32,7 @@ class CaughtFailure:
         self._rank: Rank | None = None
         self._parents: Sequence[Parent] = ()
         self._retried = False
-        self._effort = Effort()
+        self._effort = ActivityMeter()
         self._free_at = 0.0  # when the parent last ran or slept, and did not wait for another process
 
     @property
@@ -48,7 +48,7 @@ class CaughtFailure:
             self._exits.append(replace(found, ordered=found.code in {-signal.SIGTERM, -signal.SIGKILL}))
         else:
             self._exits, self._parents, self._rank, self._retried = [found], parents, rank, False
-            self._effort = Effort()
+            self._effort = ActivityMeter()
             self.unrepaired |= found.code != -signal.SIGTERM  # as a pool ends its workers
         return True
 
@@ -90,7 +90,7 @@ class CaughtFailure:
         )
         if sleeps or self._retried or not any(name in read_text(process.pid, "wchan") for name in _BLOCKED):
             self._free_at = now
-        idle_s = min(self._effort.look(process.pid, 0, now).inactive_s or 0.0, now - written_at)
+        idle_s = min(self._effort.poll(process.pid, 0, now).inactive_s or 0.0, now - written_at)
         blocked = min(idle_s, now - self._free_at) > self._monitor.hang_floor_s + self._monitor.grace_s
         return self._exits if blocked or idle_s > self._monitor.silence_s else []
 

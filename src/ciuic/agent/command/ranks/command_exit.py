@@ -17,8 +17,8 @@ from ciuic.agent.workers.launch import Launch
 from ciuic.agent.workers.worker import Worker
 from ciuic.config import RunConfig
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat
-from ciuic.formats.protocol.training import LAUNCHER_DIED, Training
+from ciuic.formats.protocol.heartbeat import Heartbeat
+from ciuic.formats.protocol.training import LAUNCHER_DIED, TrainingStatus
 from ciuic.slurm.sbatch.commands import has_fallback
 from ciuic.states import ExitCode, Phase, Source
 from ciuic_hook.shared.process_role import uncaught_path
@@ -38,7 +38,7 @@ class Judgement:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Doubt:
+class _EarlyFailure:
     """The failure of a task that never trained, and the ranks that were running at that time."""
 
     exit: WorkerExit
@@ -46,7 +46,7 @@ class _Doubt:
     witnesses: frozenset[tuple[str, int]]
 
 
-def peer_codes(peers: Mapping[str, Beat], *, stand_ins: bool) -> list[int]:
+def peer_codes(peers: Mapping[str, Heartbeat], *, stand_ins: bool) -> list[int]:
     """The exit codes in the other nodes' heartbeats."""
     workers = (
         worker for beat in peers.values() for worker in beat.workers if stand_ins or not worker.stand_in
@@ -72,7 +72,7 @@ class CommandExit:
         )
         self._suspected_at: float | None = None
         self._orphaned_at: float | None = None
-        self._doubt: _Doubt | None = None
+        self._doubt: _EarlyFailure | None = None
         self._doubted: WorkerExit | None = None
         self._uncaught = Path(uncaught_path(str(launch.pages), launch.node))
         self._trained = self._launched = False
@@ -119,7 +119,7 @@ class CommandExit:
     def uncaught(
         self,
         commands: Sequence[Worker],
-        peers: Mapping[str, Beat],
+        peers: Mapping[str, Heartbeat],
         survey: Survey,
         written_at: float,
         now: float,
@@ -135,7 +135,9 @@ class CommandExit:
         counted = self.caught.counted(codes, now, failed=failed)
         return counted or self.caught.stalled(self._tracker.running, survey.table, written_at, now)
 
-    def may_be_expected(self, rank: Rank, failure: WorkerExit, peers: Mapping[str, Beat], now: float) -> bool:
+    def may_be_expected(
+        self, rank: Rank, failure: WorkerExit, peers: Mapping[str, Heartbeat], now: float
+    ) -> bool:
         """Whether this may be a step such as `srun python check.py || true`.
 
         It counts if the script fails, or if ranks outlive it: they would wait for it at the rendezvous.
@@ -143,11 +145,11 @@ class CommandExit:
         if self._batch is None or rank.trains or rank.has_launcher:
             return False
         if self._doubt is None:
-            self._doubt = _Doubt(exit=failure, at=now, witnesses=self._running(peers))
+            self._doubt = _EarlyFailure(exit=failure, at=now, witnesses=self._running(peers))
             self._doubted = failure
         return True
 
-    def observe_launchers(self, survey: Survey, peers: Mapping[str, Beat], now: float) -> None:
+    def observe_launchers(self, survey: Survey, peers: Mapping[str, Heartbeat], now: float) -> None:
         """A step goes on after a task has failed, while the other launchers wait for it without any rank."""
         if self._batch is not None and self._spans_nodes:
             self._launched |= any(rank.has_launcher for rank in self._tracker.running)
@@ -156,7 +158,7 @@ class CommandExit:
             self._batch.observed(now, launcher=launcher, ranks=ranks)
 
     def judge(
-        self, commands: Sequence[Worker], peers: Mapping[str, Beat], training: Training, now: float
+        self, commands: Sequence[Worker], peers: Mapping[str, Heartbeat], training: TrainingStatus, now: float
     ) -> Judgement:
         """Called each turn until it returns a code."""
         if (doubt := self._doubt) is not None:
@@ -170,7 +172,7 @@ class CommandExit:
         return self._judge_command(commands, peers, training, now)
 
     def _judge_command(
-        self, commands: Sequence[Worker], peers: Mapping[str, Beat], training: Training, now: float
+        self, commands: Sequence[Worker], peers: Mapping[str, Heartbeat], training: TrainingStatus, now: float
     ) -> Judgement:
         ended = bool(commands) and all(worker.exit is not None for worker in commands)
         failure = self._failure(commands, now, ended=ended) or self._lost_launcher(now)
@@ -195,7 +197,7 @@ class CommandExit:
             return Judgement()
         return Judgement(code=failure.code, record=failure)
 
-    def _running(self, peers: Mapping[str, Beat]) -> frozenset[tuple[str, int]]:
+    def _running(self, peers: Mapping[str, Heartbeat]) -> frozenset[tuple[str, int]]:
         there = (
             (node, worker.pid)
             for node, beat in peers.items()

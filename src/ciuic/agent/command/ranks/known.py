@@ -38,7 +38,7 @@ class KnownProgram:
         self._due = 0.0
         self.budget_s = math.inf  # after which it exits with 0, to be started again
 
-    def look(self, workers: Sequence[Watched], now: float, *, ended: bool) -> None:
+    def poll(self, workers: Sequence[Watched], now: float, *, ended: bool) -> None:
         pids = (one.inner if one.stand_in else one.process for one in workers if one.alive)
         pid = next(filter(None, pids), 0)
         if pid and (arguments := arguments_of(pid)) and arguments != self._arguments:

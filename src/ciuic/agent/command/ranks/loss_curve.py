@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ciuic.agent.command.progress.curve import CurveWriter
 from ciuic.agent.workers.worker import Watched
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.non_finite import LOSS, WEIGHTS, NonFinite
 from ciuic.states import Source
 
@@ -25,7 +25,7 @@ class LossCurve:
     def note(
         self,
         workers: Iterable[Watched],
-        peers: Mapping[str, Beat],
+        peers: Mapping[str, Heartbeat],
         now: float,
         found: NonFinite | None = None,
     ) -> None:

@@ -9,13 +9,13 @@ from ciuic.agent.command.checkpoints.trust import Finiteness
 from ciuic.config import RunConfig
 from ciuic.formats.protocol.non_finite import AT_THE_END, LOSS, NORM, WEIGHTS, NonFinite
 from ciuic_hook.shared.record import RankRecord
-from ciuic_hook.shared.saves.ledger import Entry, Kind, described_program, is_resumed, newest
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, described_program, is_resumed, newest
 
 _LASTING_STEPS = 100  # no series of masked batches or overflows is this long
 _AT_ONCE_S = 2.0
 
 
-def can_go_back(entries: list[Entry], config: RunConfig) -> bool:
+def can_go_back(entries: list[LedgerEntry], config: RunConfig) -> bool:
     """Whether the program is known to have a resume method."""
     start, program = newest(entries, Kind.STARTED), described_program(entries)
     return bool(

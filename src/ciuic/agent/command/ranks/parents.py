@@ -12,13 +12,13 @@ from ciuic.agent.command.ranks.discovery import Program, program_of
 from ciuic.agent.workers.worker import Worker
 from ciuic.config.sections.job import Job
 from ciuic.formats.layout import RunDir
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.slurm.sbatch.commands import has_fallback, scripts_in
 from ciuic.slurm.sbatch.stored import read_script
 from ciuic.system.process_tree import Process, current, read_process
 from ciuic_hook.shared.process_role import (
-    _LAUNCHER_VARIABLES,
-    _STEP_DAEMON,
+    LAUNCHER_VARIABLES,
+    STEP_DAEMON,
     is_launcher,
     program,
     status_path,
@@ -88,7 +88,7 @@ class Parents:
             if process.parent == os.getpid():  # the fork server, which a rank below its keeper names
                 break
             names |= scripts_in(below.arguments) | ({program(pid)} if below.python else set())
-            if process.name == _STEP_DAEMON:
+            if process.name == STEP_DAEMON:
                 batch = next(filter(None, map(read_process, commands)), None)
                 return (*found, Parent(process=batch)) if has_fallback(self.script, names) else tuple(found)
             above = program_of(process)
@@ -111,7 +111,7 @@ class Parents:
             if str(self._directory.parent) in running.environment.get("PYTHONPATH", "") and not isolated:
                 self._mains[command.pid] = self._python(process, running), step
 
-    def dropped_code(self, command: Worker, training: Training) -> int:
+    def dropped_code(self, command: Worker, training: TrainingStatus) -> int:
         """That program's exit code if it has ended short of its total, as in `python train.py | tee log`."""
         main = self._logging.get(command.pid)
         if (
@@ -172,5 +172,5 @@ def _only_forks(running: Program) -> bool:
 
 
 def _launches(process: Process, above: Program, below: Program) -> bool:
-    numbers = any(name in below.environment.keys() - above.environment.keys() for name in _LAUNCHER_VARIABLES)
+    numbers = any(name in below.environment.keys() - above.environment.keys() for name in LAUNCHER_VARIABLES)
     return numbers or above.launches or is_launcher(process.pid) or program(process.pid) in {"conda", "mamba"}

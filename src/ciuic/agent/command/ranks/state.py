@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from ciuic.agent.command.ranks.causes import UNSAVED, WELL
-from ciuic.agent.workers.workload import Outlook
+from ciuic.agent.workers.workload import ProgramStatus
 from ciuic.states import ExitCode
 
 
@@ -105,15 +105,19 @@ class ScriptState:
         """The outcome once no further rank will save. `unlisted_saved`: a program that is no known rank has saved."""
         return ExitCode.SAVED if (self.saved or unlisted_saved) and not (broken or self.cut_off) else UNSAVED
 
-    def outlook(self, *, ranks: int, commands: int, follows: bool) -> Outlook:
+    def outlook(self, *, ranks: int, commands: int, follows: bool) -> ProgramStatus:
         """Of a launched command, given what is alive. `follows`: no command runs here, and no exit is in doubt."""
         if self.outcome is not None:
-            return Outlook(
+            return ProgramStatus(
                 codes=(ExitCode.FINISHED if self.phase is ScriptPhase.FINISHED else ExitCode.SAVED,)
             )
         if self.failed:
-            return Outlook(alive=ranks + commands, codes=(ExitCode.FAILED,))
-        return Outlook(alive=ranks, follows=True) if follows and not self.saving else Outlook(alive=1)
+            return ProgramStatus(alive=ranks + commands, codes=(ExitCode.FAILED,))
+        return (
+            ProgramStatus(alive=ranks, follows=True)
+            if follows and not self.saving
+            else ProgramStatus(alive=1)
+        )
 
 
 def transition(state: ScriptState, event: AnyEvent) -> ScriptState:

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from ciuic.agent.command.ranks.discovery import Program, program_of
 from ciuic.agent.containment import contained
-from ciuic.agent.workers.activity import Effort
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.agent.workers.activity import ActivityMeter
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.system.process_tree import Process, Table, current, descendants, read_process
 
 _STOPPED = frozenset("Tt")
@@ -22,7 +22,7 @@ class Survey:
         self._read_at = float("-inf")
         self._programs: dict[int, Program] | None = None
         self._stopped_at: dict[tuple[int, int], float] = {}
-        self._efforts: dict[int, Effort] = {}
+        self._efforts: dict[int, ActivityMeter] = {}
         self._busy_at: dict[int, float] = {}
 
     def refresh(self, now: float, every_s: float) -> None:
@@ -58,7 +58,7 @@ class Survey:
         busy = (at for pid, at in self._busy_at.items() if pid not in ranks)
         return min((round(now - at, 1) for at in busy), default=None)
 
-    def blink(self) -> None:
+    def reset_after_suspension(self) -> None:
         """The agent has not run for a while, and the job may have been suspended with it."""
         self._stopped_at.clear()
 
@@ -71,7 +71,9 @@ class Survey:
         ]
         return max(found, key=lambda item: item[1], default=None)
 
-    def complete(self, beat: WorkerBeat, root: int, now: float, held: Collection[int]) -> WorkerBeat:
+    def complete(
+        self, beat: WorkerHeartbeat, root: int, now: float, held: Collection[int]
+    ) -> WorkerHeartbeat:
         """Add what the descendants of `root` show: one that is stopped, and for a stand-in the busiest one's work."""
         if beat.exit_code is not None or not root:
             return beat
@@ -80,8 +82,8 @@ class Survey:
             doings = []
             for process in self.family(root):
                 with contained("activity"):
-                    effort = self._efforts.setdefault(process.pid, Effort(descendants=False))
-                    doings.append(effort.look(process.pid, beat.step, now))
+                    effort = self._efforts.setdefault(process.pid, ActivityMeter(descendants=False))
+                    doings.append(effort.poll(process.pid, beat.step, now))
             busy = [item.busy for item in doings if item.busy is not None]
             quiet = [item.quiet_s for item in doings if item.quiet_s is not None]
             beat = replace(beat, busy=max(busy, default=None), quiet_s=min(quiet, default=None))

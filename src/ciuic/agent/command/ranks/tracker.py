@@ -12,12 +12,12 @@ from ciuic.agent.command.ranks.parents import Parent
 from ciuic.agent.command.ranks.transcript import RankLines, Transcript
 from ciuic.agent.workers.worker import Watched
 from ciuic.states import ExitCode, Phase, Source
-from ciuic.system.process_tree import Process, _kill_first_without_memory, current, read_process
+from ciuic.system.process_tree import Process, current, kill_first_without_memory, read_process
 from ciuic_hook.shared.process_role import is_launcher, program
 from ciuic_hook.shared.record import RankRecord
 from ciuic_hook.shared.training.trials import has_trained, trained_path
 from ciuic_hook.shared.warm_protocol import KEEPER
-from ciuic_progress import NullPage, WorkerPage
+from ciuic_progress import NullPage, ProgressRecord
 
 _LEAST_AGE_S = 1.0  # a younger process may yet register through the hook, or turn out to be a helper
 _REMEMBERED_S = 60.0
@@ -124,7 +124,7 @@ class RankTracker:
         news = False
         for rank in self.ranks.values():
             worker = rank.worker
-            news |= worker.look(now)
+            news |= worker.poll(now)
             worker.source = source_of(rank.record, worker)
             if worker.reading.exception and rank.raised_at is None:
                 rank.raised_at = now
@@ -191,9 +191,9 @@ class RankTracker:
 
     def _add(self, found: Found, record: RankRecord | None, path: Path | None, now: float) -> Rank:
         pid = found.process.pid
-        _kill_first_without_memory(pid)  # a task of srun does not descend from the agent
+        kill_first_without_memory(pid)  # a task of srun does not descend from the agent
         try:
-            page = NullPage() if path is None else WorkerPage(path)
+            page = NullPage() if path is None else ProgressRecord(path)
         except (OSError, ValueError):
             page = NullPage()
         worker = Watched(

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from ciuic.agent.command.progress.log_lines import LogMark
 from ciuic.agent.workers.worker import Watched
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import ExitCode, Phase
 from ciuic.system.process_tree import Table
 from ciuic_hook.shared.programs import PROGRAMS
@@ -22,7 +22,7 @@ class LoggedTraining:
     """The training as its output shows it."""
 
     def __init__(self) -> None:
-        self.state = Training()
+        self.state = TrainingStatus()
         self._stride = 0  # steps between two lines, by which the last line may fall short of the total
         self._first: int | None = None
 
@@ -47,7 +47,7 @@ class LoggedTraining:
         self._first = self._first or step
         if step > before.step > 0:
             self._stride = step - before.step
-        self.state = Training(
+        self.state = TrainingStatus(
             step=step,
             total=total,
             finished=mark.finished or 0 < total < step + max(1, 0 if mark.guessed else self._stride),
@@ -88,7 +88,9 @@ class TrainingWatch:
     def has_total(self) -> bool:
         return bool(self._by_total)
 
-    def state(self, running: Sequence[tuple[Watched, RankRecord | None]], *, count: bool = False) -> Training:
+    def state(
+        self, running: Sequence[tuple[Watched, RankRecord | None]], *, count: bool = False
+    ) -> TrainingStatus:
         """`running`: the ranks that train, or may. `count`: with the steps that the hook has counted."""
         records = [record for _, record in running if record is not None]
         first = self._newest[min(self._newest)].record if count and self._newest else None
@@ -107,7 +109,7 @@ class TrainingWatch:
             in_collective=any(record.waits == "collective" for record in records),
         )
 
-    def _progress(self) -> Training:
+    def _progress(self) -> TrainingStatus:
         """The training that is least complete."""
         found = [_of_ranks(total, ranks.values()) for total, ranks in self._by_total.items() if ranks]
         if found:
@@ -134,13 +136,13 @@ class RemoteWork:
         return self.in_script or self._longest_s > (now - self._began) / 2
 
 
-def _of_ranks(total: int, ranks: Iterable[_Seen]) -> Training:
+def _of_ranks(total: int, ranks: Iterable[_Seen]) -> TrainingStatus:
     step, records = 0, []
     for seen in ranks:
         step = max(step, seen.worker.reading.step)
         records += [seen.record] if seen.record else []
     finished = step >= total or any(record.finished for record in records)
-    return Training(step=step, total=total, finished=finished, exact=True)
+    return TrainingStatus(step=step, total=total, finished=finished, exact=True)
 
 
 def _left_midway(seen: _Seen) -> bool:

@@ -42,13 +42,13 @@ from ciuic.agent.workers.group import WorkerGroup
 from ciuic.agent.workers.job_processes import JobProcesses
 from ciuic.agent.workers.launch import Launch
 from ciuic.agent.workers.worker import Watched, Worker, _capabilities
-from ciuic.agent.workers.workload import Outlook
+from ciuic.agent.workers.workload import ProgramStatus
 from ciuic.config import RunConfig
 from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.non_finite import alerts_only
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import Message
 from ciuic.states import ExitCode, Source
 from ciuic.system.masking import mask_lines
@@ -81,7 +81,7 @@ class ScriptWatch:
         self.launched = config.job.launch_mode != "rank"
         self.commands: list[Worker] = []
         self.exits: list[WorkerExit] = []
-        self.peers: Mapping[str, Beat] = {}
+        self.peers: Mapping[str, Heartbeat] = {}
         self.state, self.signals = ScriptState(), SaveSignals()
         self._refused = False
         self.awaited = 0
@@ -105,7 +105,7 @@ class ScriptWatch:
         self._first_steps: dict[int, set[int]] = {}  # by rank
         self._training = TrainingWatch(self._output.training or LoggedTraining())
         self.remote = RemoteWork(now)
-        self.training = Training(live=True)
+        self.training = TrainingStatus(live=True)
 
     def add_command(self, worker: Worker, environment: Mapping[str, str]) -> None:
         worker.source, worker.stand_in = Source.PROCESS, self.launched
@@ -139,9 +139,9 @@ class ScriptWatch:
         return list(self.commands)
 
     @property
-    def outlook(self) -> Outlook:
+    def outlook(self) -> ProgramStatus:
         if not self.launched:
-            return Outlook(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
+            return ProgramStatus(alive=len(self._group.alive), codes=tuple(item.code for item in self.exits))
         follows = not (self.commands or self.unsettled or self._command_exit.doubtful)
         return self.state.outlook(
             ranks=len(self.tracker.running), commands=len(self._group.alive), follows=follows
@@ -192,7 +192,7 @@ class ScriptWatch:
 
     # -- one turn ----------------------------------------------------------------------------------------------
 
-    def poll(self, now: float, peers: Mapping[str, Beat]) -> bool:
+    def poll(self, now: float, peers: Mapping[str, Heartbeat]) -> bool:
         """Take in what has happened. True if there is news for the heartbeat."""
         go = self._launch.go
         self.peers = {
@@ -243,9 +243,9 @@ class ScriptWatch:
             replace(self._command_exit.record(code, now), step=step, source=source, last_lines=())
         )
 
-    def blink(self, now: float) -> None:
+    def reset_after_suspension(self, now: float) -> None:
         """The agent has not run for a while, and the job may have been suspended with it."""
-        self.survey.blink()
+        self.survey.reset_after_suspension()
         self._output.written_at = now
         self.signals.restart_waits(now)
 
@@ -516,7 +516,7 @@ class ScriptWatch:
         if not self.tracker.ranks:
             self._output.finish()
             for worker in self.commands:
-                worker.blink(now)
+                worker.reset_after_suspension(now)
         caught = self._command_exit.caught
         event = RankExited(code=item.code, ordered=item.ordered, deaf=item.pid in self.signals.deaf)
         if self.state.counts(event) and not (self.state.failed or item.ordered):

@@ -14,11 +14,11 @@ from pathlib import Path
 from ciuic.agent.command.sbatch.steps import AGENTS_STEP
 from ciuic.agent.identity import Identity
 from ciuic.agent.termination import GRACE
-from ciuic.agent.workers.progress_records import _make_user_directory
+from ciuic.agent.workers.progress_records import make_user_directory
 from ciuic.config import RunConfig
 from ciuic.formats.layout import RunDir
 from ciuic.slurm.sbatch import header
-from ciuic.slurm.sbatch.options import _is_container_option
+from ciuic.slurm.sbatch.options import is_container_option
 from ciuic.slurm.sbatch.request import ROLE, STDERR, STDOUT
 from ciuic.slurm.sbatch.shell import ENDING
 from ciuic.slurm.sbatch.spares import MEMBERS
@@ -137,7 +137,7 @@ def _stored_command(run: RunDir, config: RunConfig, node: str) -> Iterator[list[
     """
     text, path, submission = read_script(run), str(script_copy(run)), read_submission(run)
     options = submission.options if submission else ()
-    container = [reveal(str(item), os.environ) for item in options if _is_container_option(item.name)]
+    container = [reveal(str(item), os.environ) for item in options if is_container_option(item.name)]
     with contextlib.ExitStack() as stack:
         if container:
             path = str(_container_script())
@@ -156,7 +156,7 @@ def _stored_command(run: RunDir, config: RunConfig, node: str) -> Iterator[list[
 
 
 def _container_script() -> Path:
-    return _make_user_directory() / f"script-{os.getpid()}"
+    return make_user_directory() / f"script-{os.getpid()}"
 
 
 def _write_container_script(run: RunDir) -> None:
@@ -164,7 +164,7 @@ def _write_container_script(run: RunDir) -> None:
     _container_script().write_bytes(header.encode(reveal(read_script(run), os.environ)))
 
 
-def _restore_container_script(run: RunDir, config: RunConfig) -> None:
+def restore_container_script(run: RunDir, config: RunConfig) -> None:
     """After systemd-logind has emptied shared memory, if the command needs that copy."""
     if str(path := _container_script()) in config.job.command and not path.exists():
         _write_container_script(run)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ciuic.agent.command.progress.log_lines import LogProgress
 from ciuic.agent.command.sbatch import shim
-from ciuic.agent.command.sbatch.allocation import _restore_container_script
+from ciuic.agent.command.sbatch.allocation import restore_container_script
 from ciuic.agent.command.sbatch.failures import StepFailure, StepFailures, reported_failure
 from ciuic.agent.command.sbatch.output import streams
 from ciuic.agent.command.sbatch.steps import StepKiller
@@ -96,7 +96,7 @@ class BatchJob:
             if hook and found.get(name):
                 found[name] = shim.with_exports(found[name], found, hook)
         with contained("the script's copy"):
-            _restore_container_script(self._run, self._config)
+            restore_container_script(self._run, self._config)
         try:
             found["PATH"] = self._wrappers(hook) + found.get("PATH", os.defpath)
             if self._streams and (errors := self._streams[1]).path:
@@ -262,7 +262,7 @@ class BatchJob:
             self._failures.excuse_earlier()
 
 
-def _continue_batch_job(job: BatchJob, rank_directory: Path) -> None:
+def continue_batch_job(job: BatchJob, rank_directory: Path) -> None:
     """The command runs on in a new generation, whose progress the dead ranks' last bar must not seem to be."""
     job._rank_directory = job._rank_directory and str(rank_directory)  # noqa: SLF001
     for stream in dict.fromkeys(job._streams or ()):  # noqa: SLF001

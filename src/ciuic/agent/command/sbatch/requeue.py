@@ -20,7 +20,7 @@ from ciuic.messages import Message
 from ciuic.messages.compose import clip
 from ciuic.slurm.sbatch.stored import read_script
 from ciuic.system.masking import masker
-from ciuic_hook.shared.saves.ledger import Entry, Kind, of_kind
+from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry, of_kind
 from ciuic_hook.shared.saves.ownership import owner_of
 from ciuic_hook.shared.saves.records import PROTECTED
 
@@ -74,7 +74,7 @@ class JobIdLinks:
         ledger, at = Ledger(self._run), (self._attempt, generation)
         with contextlib.suppress(OSError):  # tried again next turn
             if not any(item.at == at for item in of_kind(ledger.read(), Kind.LOST)):
-                ledger.add(Entry(Kind.LOST, *at, path=self._missing, reason="job_id"))
+                ledger.add(LedgerEntry(Kind.LOST, *at, path=self._missing, reason="job_id"))
         return False
 
     @contained("checkpoints under the job id")

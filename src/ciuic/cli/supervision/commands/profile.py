@@ -11,7 +11,7 @@ from ciuic.cli.supervision.commands.operate import explained
 from ciuic.cli.supervision.common import Name, Where
 from ciuic.formats.layout import Root, RunDir
 from ciuic.messages import text
-from ciuic.messages.language import language, spoken
+from ciuic.messages.language import current_language, language
 
 _WAIT_S = 300.0
 
@@ -76,7 +76,7 @@ def _ask(root: Root, run: RunDir, steps: int, ranks: list[int], wait_s: float) -
 
     outcome = ask(root, run, RequestKind.PROFILE, wait_s=wait_s, say=say, args=args)
     if not outcome.ok:
-        raise ValueError(outcome.told(spoken()))
+        raise ValueError(outcome.told(current_language()))
     return Path(outcome.text.splitlines()[0])
 
 

@@ -26,7 +26,7 @@ def rm(
     """
     del lang
     from ciuic.messages.compose import byte_count
-    from ciuic.messages.language import spoken
+    from ciuic.messages.language import current_language
     from ciuic.slurm.location import run_arguments
     from ciuic.supervisor.adapters.runs import NoSuchRunError, find_run, root_of
     from ciuic.supervisor.service.removal import ended_runs, models, remove
@@ -43,7 +43,7 @@ def rm(
                 continue
             freed.append(remove(run, dry_run=dry_run))
         except (NoSuchRunError, OSError, ValueError) as error:
-            typer.echo(f"rm: {plainly(error, spoken())}", err=True)
+            typer.echo(f"rm: {plainly(error, current_language())}", err=True)
             failed = True
         else:
             code = "removal.would_remove" if dry_run else "removal.removed"

@@ -83,16 +83,16 @@ def _watch(root: Path | None, name: str, lang: str) -> None:
 
     name = name and str(find(root, name).path)  # a newer run of this name must not replace it
 
-    def look() -> Any:
+    def read_status() -> Any:
         if name:
             return run_view(*_details(root, name, lang, None, seen))
         return runs_view(*_all_facts(root, None, seen, lang), lang, console.width)
 
     console = Console(highlight=False)
     try:
-        with Live(look(), console=console, auto_refresh=False, screen=False) as live:
+        with Live(read_status(), console=console, auto_refresh=False, screen=False) as live:
             while wait(_WATCH_S):
-                live.update(look(), refresh=True)
+                live.update(read_status(), refresh=True)
     except KeyboardInterrupt:
         return
 

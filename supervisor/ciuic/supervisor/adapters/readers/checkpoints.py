@@ -13,7 +13,7 @@ from ciuic.formats.layout import RunDir, parse_checkpoint_name
 from ciuic.formats.snapshots.records import FLUSHED
 from ciuic.messages import restore_codes
 from ciuic.supervisor.core.messages.truncate import one_line
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.system.files import read_json
 
 _Stamp = tuple[int, int]  # mtime (ns) and size of the manifest
@@ -34,7 +34,7 @@ class ResumeReader:
         self._checks: dict[tuple[int, int], ResumeChecked] = {}
         self._read: set[Path] = set()
 
-    def look(self, attempt: int) -> dict[tuple[int, int], int]:
+    def poll(self, attempt: int) -> dict[tuple[int, int], int]:
         """All records. After the first look only the newest attempt can have new ones."""
         pattern = "*" if self._first else self._run.attempt(attempt).path.name
         for path in self._run.attempts.glob(f"{pattern}/resume-g*.json"):
@@ -76,10 +76,10 @@ class CheckpointReader:
         self._run = run
         self._known: dict[str, _Check] = {}
 
-    def look(self, resumes: dict[tuple[int, int], int]) -> CheckpointLook | None:
+    def poll(self, resumes: dict[tuple[int, int], int]) -> CheckpointReading | None:
         """The newest valid one of the lineage, and the steps of a few before it."""
         known, self._known = self._known, {}
-        found: list[CheckpointLook] = []
+        found: list[CheckpointReading] = []
         times: list[float] = []
         for directory in directories(self._run):
             step, attempt, generation = parse_checkpoint_name(directory.name) or (0, 0, 0)
@@ -92,7 +92,7 @@ class CheckpointReader:
                 saved_at = checkpoint.manifest.saved_at if checkpoint.manifest else 0.0
                 times.append(saved_at or (stamp[0] / 1e9 if stamp else 0.0))
                 found.append(
-                    CheckpointLook(
+                    CheckpointReading(
                         step=step,
                         attempt=attempt,
                         generation=generation,

@@ -7,11 +7,11 @@ from pathlib import Path
 from ciuic.config.sections.checkpoint import Checkpoint as Settings
 from ciuic.formats.checkpoints.pattern import CheckpointPattern
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.formats.protocol.times import TIMES
 from ciuic.states import Phase, Source
 from ciuic.supervisor.adapters.readers.checkpoints import _stamp
-from ciuic.supervisor.core.model.observation import CheckpointLook, NodeSeen
+from ciuic.supervisor.core.model.observation import CheckpointReading, NodeSeen
 from ciuic.supervisor.core.model.progress_sources import knows_step, witnesses
 from ciuic_hook.shared.saves.ledger import PATTERN
 
@@ -51,7 +51,7 @@ class ForeignProgram:
 
     def checkpoint(
         self, settings: Settings, at: _At, *, written: bool, workdir: str = ""
-    ) -> CheckpointLook | None:
+    ) -> CheckpointReading | None:
         """Among those that did not change between two looks, the one with the highest step, or else the newest.
 
         The first look takes all, and so does one after which nobody writes any more (`written`): what a program saved
@@ -59,7 +59,7 @@ class ForeignProgram:
         """
         first, self._first = self._first or written, False
         base = Path(workdir or self._run)
-        found: list[tuple[int, CheckpointLook]] = []
+        found: list[tuple[int, CheckpointReading]] = []
         for match in CheckpointPattern(
             settings.foreign_glob, settings.foreign_step, base, self._run
         ).matches():
@@ -71,7 +71,7 @@ class ForeignProgram:
             if stamp is None or (before != stamp and not first):
                 continue
             attempt, generation = self._written_in[match.path]
-            look = CheckpointLook(
+            look = CheckpointReading(
                 step=match.step or 0,
                 step_known=match.step is not None,
                 attempt=attempt,
@@ -96,7 +96,7 @@ def written(at: _At, nodes: Sequence[NodeSeen], exits: Sequence[WorkerExit]) -> 
     )
 
 
-def _has_begun(worker: WorkerBeat) -> bool:
+def _has_begun(worker: WorkerHeartbeat) -> bool:
     """Logs and DeepSpeed's engine give a step without a phase."""
     without_phase = worker.phase is Phase.UNKNOWN and worker.source is not Source.PROGRAM
     return without_phase or worker.phase not in _BEFORE

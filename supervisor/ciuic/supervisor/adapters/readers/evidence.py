@@ -10,9 +10,9 @@ from ciuic.formats.protocol.control import OrderKind
 from ciuic.formats.protocol.evidence import NodeEvidence, evidence_nodes, readable_evidence
 from ciuic.states import VerdictKind
 from ciuic.supervisor.core.detect.deadlock import mismatch, waiting_ranks
-from ciuic.supervisor.core.detect.evidence import _loading_ranks, accused, digest
+from ciuic.supervisor.core.detect.evidence import accused, digest, loading_ranks
 from ciuic.supervisor.core.detect.hang import advanced_s
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.policy.dumps import PATIENCE_S, carried_out
 
@@ -25,7 +25,7 @@ def evidence_news(
     run: RunDir, history: History, observation: Observation, config: RunConfig, now: float
 ) -> tuple[EvidenceKept, ...]:
     """Events for what has come since the journal last spoke of it. `now`: the journal's clock."""
-    found = _asked(run, Look(observation=observation, history=history, config=config, now=now))
+    found = _asked(run, JudgeInput(observation=observation, history=history, config=config, now=now))
     for attempt in history.attempts[-2:]:
         for generation in attempt.generations[-2:]:
             kept = _of_failure(run, attempt, generation, now)
@@ -34,12 +34,12 @@ def evidence_news(
     return tuple(found)
 
 
-def _asked(run: RunDir, look: Look) -> list[EvidenceKept]:
-    history, observation, control = look.history, look.observation, look.observation.control
+def _asked(run: RunDir, inputs: JudgeInput) -> list[EvidenceKept]:
+    history, observation, control = inputs.history, inputs.observation, inputs.observation.control
     wanted = [order for order in control.orders if order.kind == OrderKind.DUMP] if control else []
     found = []
     for order in wanted:
-        if order.id in history.dumps or not carried_out(observation, look.config, order.id):
+        if order.id in history.dumps or not carried_out(observation, inputs.config, order.id):
             continue
         at = observation.generation
         places = sorted(run.attempt(observation.attempt).path.glob(f"evidence/g*/{order.id}"))
@@ -49,12 +49,12 @@ def _asked(run: RunDir, look: Look) -> list[EvidenceKept]:
         first = stall.seen.nodes if stall else ()
         kept, read = _kept(run, observation.attempt, at, observation.members, first, order.id)
         of_stall = any(item.dump_order == order.id for item in history.stalls)
-        if not of_stall and at == observation.generation and (seconds := advanced_s(look)) is not None:
+        if not of_stall and at == observation.generation and (seconds := advanced_s(inputs)) is not None:
             found.append(replace(kept, digest=digest(read, seconds)))
             continue
         kept = replace(kept, waiting=waiting_ranks(read), mismatch=mismatch(read))
         batch = next((text for node in read for text in node.batches.values() if text), "")
-        found.append(replace(kept, loading=_loading_ranks(read)[:_NAMED], batch=batch))
+        found.append(replace(kept, loading=loading_ranks(read)[:_NAMED], batch=batch))
     return found
 
 

@@ -75,7 +75,7 @@ class LogReader:
     def bytes_read(self) -> int:
         return sum(log.tail.bytes_read for log in self._logs.values())
 
-    def look(
+    def poll(
         self, place: AttemptDir, generation: int, now: float, idle_s: float = math.inf
     ) -> tuple[LogLine, ...]:
         """The first lines that explain a failure of this generation, then the last remarks. `now`: our monotonic clock.

@@ -4,11 +4,11 @@ from collections.abc import Iterable
 
 from ciuic.config import RunConfig
 from ciuic.formats.layout import RunDir
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.formats.protocol.metrics import RowReader, Writer, metrics_files
 from ciuic.formats.protocol.speed import Details
 from ciuic.states import Source
-from ciuic.supervisor.core.model.metrics_window import Curve, CurveLook, Row, row_from
+from ciuic.supervisor.core.model.metrics_window import Curve, MetricsSeen, Row, row_from
 
 _TAIL = 256 << 10  # bytes of one file, some 1,000 steps; what lies before them is not usual any more
 _FILES = 8
@@ -22,13 +22,13 @@ class CurveReader:
         self._curve = Curve()
         self._at = (0, 0)
         self._reader: RowReader | None = None
-        self._seen: CurveLook | None = None
+        self._seen: MetricsSeen | None = None
         self._first = True
         self._has_rows, self._timed = False, Details()
 
-    def look(
-        self, at: tuple[int, int], config: RunConfig, workers: Iterable[WorkerBeat] = ()
-    ) -> CurveLook | None:
+    def poll(
+        self, at: tuple[int, int], config: RunConfig, workers: Iterable[WorkerHeartbeat] = ()
+    ) -> MetricsSeen | None:
         """What the metrics say when (attempt, generation) is the newest. Generations before it write no more.
 
         The first call also reads the newest files that earlier generations left.
@@ -41,14 +41,14 @@ class CurveReader:
         self._first = False
         self._has_rows |= grown > 0
         if grown or (not self._has_rows and self._add_timed(at, workers)):
-            self._seen = self._curve.look(
+            self._seen = self._curve.poll(
                 slow_s=config.monitor.slow_s,
                 sigma=config.monitor.spike_sigma,
                 least_scale=least_scale(config),
             )
         return self._seen
 
-    def _add_timed(self, at: tuple[int, int], workers: Iterable[WorkerBeat]) -> bool:
+    def _add_timed(self, at: tuple[int, int], workers: Iterable[WorkerHeartbeat]) -> bool:
         """A loop that shows no step has no metrics. Its pace comes from its first rank's heartbeat."""
         first = next(iter(workers), None)
         if first is None or first.source is not Source.ACTIVITY or first.step:

@@ -11,7 +11,7 @@ class ModelFactsReader:
         self._config: RunConfig | None = None
         self._facts: ModelFacts | None = None
 
-    def look(self, config: RunConfig) -> ModelFacts | None:
+    def poll(self, config: RunConfig) -> ModelFacts | None:
         """None if there is no estimate for this recipe, or its files cannot be read."""
         if not config.job.min_nodes:
             return None

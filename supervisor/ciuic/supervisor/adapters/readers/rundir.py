@@ -18,7 +18,7 @@ from ciuic.formats.checkpoints.pattern import CheckpointPattern
 from ciuic.formats.layout import AttemptDir, RunDir
 from ciuic.formats.protocol.control import Control, read_claim, read_control, read_go
 from ciuic.formats.protocol.exits import WorkerExit, read_exits
-from ciuic.formats.protocol.heartbeat import Beat, read_beat
+from ciuic.formats.protocol.heartbeat import Heartbeat, read_beat
 from ciuic.formats.protocol.non_finite import alerts_only
 from ciuic.formats.protocol.requests import read_requests
 from ciuic.replicas.report import Report, read_report
@@ -26,7 +26,7 @@ from ciuic.replicas.target import Kind, wanted
 from ciuic.slurm.sbatch.job_output import last_lines, launch_lines
 from ciuic.slurm.scheduler.platform import current
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
-from ciuic.supervisor.adapters.lag import BeatLag
+from ciuic.supervisor.adapters.lag import HeartbeatLag
 from ciuic.supervisor.adapters.readers.checkpoints import CheckpointReader, ResumeReader
 from ciuic.supervisor.adapters.readers.custom_script import ForeignProgram, written
 from ciuic.supervisor.adapters.readers.flush import FlushProgress, read_flush_results
@@ -36,11 +36,11 @@ from ciuic.supervisor.adapters.readers.model_facts import ModelFactsReader
 from ciuic.supervisor.adapters.readers.saves import SavesReader
 from ciuic.supervisor.core.detect.slurm_output import _out_of_memory, last_output, slurms_own
 from ciuic.supervisor.core.model.observation import (
-    CheckpointLook,
-    JobLook,
+    CheckpointReading,
     LogLine,
     NodeSeen,
     Observation,
+    QueueReading,
     ResumeFacts,
 )
 from ciuic.supervisor.core.model.progress_sources import has_signal
@@ -63,11 +63,11 @@ _BEFORE_WORKERS = (AgentPhase.STARTING, AgentPhase.READY)
 
 
 @dataclass(kw_only=True)
-class _Pulse:
+class _LastHeartbeat:
     """A node's newest beat, when (our monotonic clock) its sequence last moved, and whether we have seen it move."""
 
     path: Path
-    beat: Beat | None
+    beat: Heartbeat | None
     moved_at: float
     seen_to_move: bool
 
@@ -78,14 +78,14 @@ class Observer:
     def __init__(
         self,
         run: RunDir,
-        read: Callable[[Path], Beat | None] = read_beat,
+        read: Callable[[Path], Heartbeat | None] = read_beat,
         watcher: "Watcher | None" = None,
     ) -> None:
         """`watcher`: for the logs to be read as they grow; without it they are left alone."""
         self._run = run
         self._read = read
         self._logs = None if watcher is None else LogReader(watcher)
-        self._pulses: dict[tuple[int, str], _Pulse] = {}
+        self._pulses: dict[tuple[int, str], _LastHeartbeat] = {}
         self._usual: dict[str, float] | None = None
         self._checkpoints = CheckpointReader(run)
         self._resumes = ResumeReader(run)
@@ -93,7 +93,7 @@ class Observer:
         self._saves = SavesReader(run)
         self._curves = CurveReader(run)
         self._model = ModelFactsReader()
-        self._lag = BeatLag(run.path)
+        self._lag = HeartbeatLag(run.path)
         self._flush = FlushProgress()
         self._lag_s = self._beat_s = 0.0
         self._at = (0, 0)
@@ -110,7 +110,7 @@ class Observer:
         self._suspended = False
         self._stepped_at: dict[tuple[int, int], float] = {}  # generations that train without a resume record
 
-    def look(self, config: RunConfig, job: Callable[[int], JobLook], now: float) -> Observation:
+    def poll(self, config: RunConfig, job: Callable[[int], QueueReading], now: float) -> Observation:
         """What can be seen now. `now` is this process's monotonic clock; `job` tells the queue's word on an attempt."""
         self._problems = []
         control = self._try(lambda: read_control(self._run), None)
@@ -142,7 +142,7 @@ class Observer:
             self._try(lambda: self._saves.refresh(doubted=alerts_only(config)), None)
         # After the heartbeats and exits, and the checks last: what was written before those is then seen too.
         nothing: dict[tuple[int, int], int] = {}
-        resumes = self._try(lambda: self._resumes.look(attempt), nothing)
+        resumes = self._try(lambda: self._resumes.poll(attempt), nothing)
         resume_step, recorded = self._resumed(config, resumes, at, members, nodes)
         if at not in resumes and self._awaits_record(resume_step, nodes, now, ended=bool(exits)):
             resume_step, recorded = None, True
@@ -177,8 +177,8 @@ class Observer:
             requests=tuple(self._try(lambda: read_requests(self._run), [])),
             used=self._try(lambda: highest_used(self._run), 0),
             usual=dict(self._learned()),
-            curve=self._try(lambda: self._curves.look(at, config, workers), None),
-            model=self._model.look(config),
+            curve=self._try(lambda: self._curves.poll(at, config, workers), None),
+            model=self._model.poll(config),
             lag_s=self._lag_s,
             since_outage_s=None if self._outage_ended_at is None else now - self._outage_ended_at,
             watched_s=now - self._since,
@@ -246,9 +246,9 @@ class Observer:
         at: tuple[int, int],
         nodes: tuple[NodeSeen, ...],
         exits: tuple[WorkerExit, ...],
-    ) -> CheckpointLook | None:
+    ) -> CheckpointReading | None:
         if not config.checkpoint.foreign_glob:
-            return self._checkpoints.look(resumes) or self._saves.checkpoint()
+            return self._checkpoints.poll(resumes) or self._saves.checkpoint()
         if self._saves.entries:
             return self._saves.checkpoint()
         if at <= (1, 1) and not exits and not any(seen.beat and seen.beat.workers for seen in nodes):
@@ -285,7 +285,7 @@ class Observer:
             if has_signal(worker)
         )
         try:
-            return self._logs.look(place, generation, now, max(idle, default=math.inf) + self._lag_s)
+            return self._logs.poll(place, generation, now, max(idle, default=math.inf) + self._lag_s)
         except OSError:
             return ()
 
@@ -359,7 +359,7 @@ class Observer:
         elif state is not JobState.UNKNOWN:
             self._running_since = None
 
-    def _note_suspension(self, job: JobLook, now: float) -> None:
+    def _note_suspension(self, job: QueueReading, now: float) -> None:
         """A suspension counts neither as time watched nor, once it is over, as silence of a node."""
         if job.suspended or self._suspended:
             self._since = now
@@ -392,7 +392,7 @@ class Observer:
         path = pulse.path if pulse else place.beat(name)
         beat = self._try(lambda: _usable(self._read(path)), None)
         if pulse is None:  # if we were awake, it has come while we watched
-            pulse = _Pulse(path=path, beat=beat, moved_at=now, seen_to_move=self._awake)
+            pulse = _LastHeartbeat(path=path, beat=beat, moved_at=now, seen_to_move=self._awake)
             self._pulses[attempt, name] = pulse
             if beat is not None:
                 self._learn(beat)
@@ -406,7 +406,7 @@ class Observer:
         silent_s = now - pulse.moved_at
         return NodeSeen(node=name, beat=pulse.beat, silent_s=silent_s, alive=alive, moved=pulse.seen_to_move)
 
-    def _learn(self, beat: Beat) -> None:
+    def _learn(self, beat: Heartbeat) -> None:
         usual = self._learned()
         for phase, seconds in beat.usual.items():
             usual[phase] = max(seconds, usual.get(phase, 0.0))
@@ -422,13 +422,13 @@ class Observer:
         return self._usual
 
 
-def _usable(beat: Beat | None) -> Beat | None:
+def _usable(beat: Heartbeat | None) -> Heartbeat | None:
     """The beat. Workers of an agent that clears up or is ready are leftovers of the generation before."""
     leftovers = beat is not None and beat.phase in _BEFORE_WORKERS
     return replace(beat, workers=()) if beat is not None and leftovers else beat
 
 
-def _moved(old: Beat, new: Beat) -> bool:
+def _moved(old: Heartbeat, new: Heartbeat) -> bool:
     return (old.pid, old.sequence) != (new.pid, new.sequence)
 
 

@@ -9,16 +9,16 @@ from ciuic.formats.layout import RunDir
 from ciuic.formats.protocol.non_finite import NonFinite
 from ciuic.formats.snapshots.records import FLUSHED
 from ciuic.messages import restore_codes
-from ciuic.supervisor.core.model.observation import CheckpointLook, CheckpointNote, ResumeFacts, _Jump
+from ciuic.supervisor.core.model.observation import CheckpointNote, CheckpointReading, Jump, ResumeFacts
 from ciuic.system import nfs
 from ciuic.system.masking import masker, strip_escapes
 from ciuic_hook.shared.saves.ledger import (
     JUMPS,
     PATTERN,
-    Entry,
     EntryReader,
     IndexedEntries,
     Kind,
+    LedgerEntry,
     avoided_saves,
     described_program,
     newest,
@@ -43,8 +43,8 @@ class SavesReader:
         self._built_in = EntryReader(str(run.path / JUMPS))
         self._protection = Protection(str(run.path))
         self._given: tuple[str, CheckpointNote | None] = ("", None)
-        self.entries: list[Entry] = []
-        self._found: list[Entry] = []
+        self.entries: list[LedgerEntry] = []
+        self._found: list[LedgerEntry] = []
         self._doubted = False
         self._starts: dict[tuple[int, int], bool] = {}  # whether all of a generation are repeats
 
@@ -59,7 +59,7 @@ class SavesReader:
         self.entries = IndexedEntries(item for item in found if item.name not in hidden) if hidden else found
         self._starts = {}
 
-    def checkpoint(self) -> CheckpointLook | None:
+    def checkpoint(self) -> CheckpointReading | None:
         """The newest complete one."""
         save = newest(self.entries, Kind.SAVED)
         if save is None:
@@ -69,7 +69,7 @@ class SavesReader:
         by_step = {item.step: item for item in earlier}
         older = sorted((item for item in by_step if item is not None and item < (step or 0)), reverse=True)
         released = of_kind(self.entries, Kind.RELEASED, save.training)
-        return CheckpointLook(
+        return CheckpointReading(
             step=step or 0,
             step_known=step is not None,
             attempt=save.attempt,
@@ -151,10 +151,10 @@ class SavesReader:
             failing_save=self._failing_save(at),
         )
 
-    def _loss_jumps(self) -> tuple[_Jump, ...]:
+    def _loss_jumps(self) -> tuple[Jump, ...]:
         """Also of the built-in trainer."""
         found = newest_jumps(self.entries) or newest_jumps(self._built_in.read())
-        return tuple(_Jump(training=it.training, step=it.step, kept=it.kept, **it.source) for it in found)
+        return tuple(Jump(training=it.training, step=it.step, kept=it.kept, **it.source) for it in found)
 
     def _failing_save(self, at: tuple[int, int]) -> CheckpointNote | None:
         found, saves = self._newest_in(at, Kind.SAVE_ERROR), of_kind(self.entries, Kind.SAVED)
@@ -182,10 +182,10 @@ class SavesReader:
         restart = self._newest_in(at, Kind.RESTART)
         return str(restart.source.get("restored_from", "")) if restart else ""
 
-    def _newest_in(self, at: tuple[int, int], kind: Kind) -> Entry | None:
+    def _newest_in(self, at: tuple[int, int], kind: Kind) -> LedgerEntry | None:
         return next((item for item in reversed(of_kind(self.entries, kind)) if item.at == at), None)
 
-    def _given_in(self, restart: Entry | None) -> CheckpointNote | None:
+    def _given_in(self, restart: LedgerEntry | None) -> CheckpointNote | None:
         if restart is not None and restart.name != self._given[0]:
             save = next((item for item in self.entries if item.name == restart.save), None)
             note = None
@@ -195,12 +195,12 @@ class SavesReader:
         return self._given[1] if restart else None
 
 
-def _written_at(save: Entry) -> float:
+def _written_at(save: LedgerEntry) -> float:
     """The hook's serials only order the saves: they count up from the time at which the training began."""
     return max([save.serial, *(stamp[1] for stamp in save.files.values())]) / 1e9
 
 
-def _note(entry: Entry | None) -> CheckpointNote | None:
+def _note(entry: LedgerEntry | None) -> CheckpointNote | None:
     if entry is None:
         return None
     reason = restore_codes(entry.source).get("why", entry.reason)

@@ -81,7 +81,7 @@ def _text(lines: Sequence[str], language: str) -> str:
     return cut("\n".join(cut(line, LINE_BYTES, note) for line in rendered if line), _TEXT_BYTES, note)
 
 
-def _verifiable(config: RunConfig, failure: Judged) -> bool:
+def verifiable(config: RunConfig, failure: Judged) -> bool:
     """Whether `ciuic checkpoints --verify` may explain it: only our trainer's checkpoints have checksums."""
     intact = failure.entry in {"checkpoint-shape", "checkpoint-not-understood"}
     return failure.cause == Cause.CHECKPOINT and not intact and Capability.RESUME_RECORD in presumed(config)

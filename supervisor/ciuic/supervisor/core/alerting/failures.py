@@ -13,8 +13,8 @@ from ciuic.formats.layout import AttemptDir, RunDir
 from ciuic.messages import Message, join
 from ciuic.messages.compose import aside, without
 from ciuic.states import Cause, RunState, VerdictKind
-from ciuic.supervisor.core.alerting.alert import _verifiable, advice, build_alert
-from ciuic.supervisor.core.detect.causes import _telling
+from ciuic.supervisor.core.alerting.alert import advice, build_alert, verifiable
+from ciuic.supervisor.core.detect.causes import telling
 from ciuic.supervisor.core.detect.divergence import jumped_window
 from ciuic.supervisor.core.detect.evidence import order_for
 from ciuic.supervisor.core.messages import failures, snapshots
@@ -23,12 +23,12 @@ from ciuic.supervisor.core.messages.checks import lasting, resume_lines
 from ciuic.supervisor.core.messages.events import other_waits, summary
 from ciuic.supervisor.core.messages.labels import cause_label, label
 from ciuic.supervisor.core.messages.ranks import suspicion
-from ciuic.supervisor.core.messages.snapshots import _restart_kind
+from ciuic.supervisor.core.messages.snapshots import restart_kind
 from ciuic.supervisor.core.messages.truncate import duration, one_line
 from ciuic.supervisor.core.model.capabilities import Capability, presumed
 from ciuic.supervisor.core.model.context import some
 from ciuic.supervisor.core.model.goodput import fault_cost, seconds_lost, steps_recorded
-from ciuic.supervisor.core.model.observation import CheckpointLook
+from ciuic.supervisor.core.model.observation import CheckpointReading
 from ciuic.supervisor.core.model.precautions import precaution
 from ciuic.supervisor.core.model.replay import Answer, answer_of, blames_node, open_replay
 from ciuic.supervisor.core.model.snapshots import cannot_write, distrust, resumed_by_user
@@ -61,7 +61,7 @@ def failed(
     config: RunConfig,
     failure: Judged,
     way: str,
-    checkpoint: CheckpointLook | None,
+    checkpoint: CheckpointReading | None,
     next_attempt: int,
     avoided: tuple[Suspect, ...] = (),
     *,
@@ -147,11 +147,11 @@ def stopped(history: History, config: RunConfig, failure: Judged, stop: Stop, sa
             batch_line(failure),
             _last_line(failure),
             Message("alert.stopped", reason=without(stop.en, {failure.reason})),
-            way_on(history, failure, "ciuic", _run_arguments(history, config)),
+            way_on(history, failure, "ciuic", run_arguments(history, config)),
             saved,
             Message("alert.fix", fix=_fix(config, failure)),
             Message("view.fix_checkpoint", ciuic="ciuic", run=history.run)
-            if _verifiable(config, failure)
+            if verifiable(config, failure)
             else "",
             location(history, config, failure),
         ],
@@ -219,7 +219,7 @@ def recovered(history: History, found: Recovered) -> AlertQueued:
             "" if known else Message("resume.repeats_unknown"),
             *resume_lines(history, (found.attempt, found.generation)),
             Message("integrity.pending", step=replay.limits["failed_step"]) if replay else "",
-            _restart_kind(generation.warm, generation.cold) if generation else "",
+            restart_kind(generation.warm, generation.cold) if generation else "",
             _size(generation.reduced if generation else ""),
             *_passed_over(history, found),
             *_seen_then(history, found),
@@ -306,7 +306,7 @@ def _size(reduced: str) -> str:
     return reduced and Message("shapes.size", reduced=reduced)
 
 
-def _origin(history: History, config: RunConfig, checkpoint: CheckpointLook | None) -> tuple[str, bool]:
+def _origin(history: History, config: RunConfig, checkpoint: CheckpointReading | None) -> tuple[str, bool]:
     """Where the restart continues, and whether its step is known."""
     if checkpoint is not None and checkpoint.step_known:
         return Message("alert.from_checkpoint", step=checkpoint.step), True
@@ -357,7 +357,7 @@ def _failure_of(history: History, found: Recovered) -> Judged | None:
 
 def _last_line(failure: Judged) -> str:
     """The suspect's last output, unless the reason quotes it; several lines if the cause is unknown."""
-    said = [one_line(line, 400) for line in _telling(failure.lines)]
+    said = [one_line(line, 400) for line in telling(failure.lines)]
     output = "\n".join(said[-4:] if failure.cause == Cause.UNEXPLAINED else said[-1:])
     code = "alert.last_shared_line" if failure.limits.get("shared_output") else "alert.last_line"
     return "" if output in failure.reason or answer_of(failure) else Message(code, output=output)
@@ -376,7 +376,7 @@ def _attempt_directory(history: History, config: RunConfig, attempt: int) -> Att
     return RunDir(path=Path(history.moved_to or Path(config.run.root, history.run))).attempt(attempt)
 
 
-def _run_arguments(history: History, config: RunConfig) -> str:
+def run_arguments(history: History, config: RunConfig) -> str:
     root = Path(history.moved_to).parent if history.moved_to else config.run.root
     return shlex.join([history.run, "--root", str(root)])
 

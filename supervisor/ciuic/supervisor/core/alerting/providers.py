@@ -16,7 +16,7 @@ from enum import StrEnum
 from types import MappingProxyType
 
 
-class Fate(StrEnum):
+class DeliveryResult(StrEnum):
     """What becomes of a message after an answer."""
 
     SENT = "sent"
@@ -42,8 +42,8 @@ class Service:
     http_says_it: bool = False
 
 
-_INVALID_URL, _REFUSED = 1, 2  # our own codes: Apprise has none
-_DINGTALK_QUOTA = 90030
+INVALID_URL, _REFUSED = 1, 2  # our own codes: Apprise has none
+DINGTALK_QUOTA = 90030
 # Feishu and DingTalk take more than 4,000 bytes; nobody reads that at night.
 SERVICES: Mapping[str, Service] = MappingProxyType(
     {
@@ -62,7 +62,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
         ),
         "dingtalk": Service(
             text_bytes=4000,
-            limited=frozenset({130101, 410100, 660026, _DINGTALK_QUOTA}),
+            limited=frozenset({130101, 410100, 660026, DINGTALK_QUOTA}),
             # keyword, signature or address; no such token; stopped; group gone; type; too long
             hopeless=frozenset(
                 {310000, 300001, 300005, 40035, 400013, 400101, 400102, 400105, 400106, 460101, 101002}
@@ -70,7 +70,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
             pause_s=600.0,
         ),
         "webhook": Service(text_bytes=16_000, limited=frozenset({429}), http_says_it=True),
-        "apprise": Service(text_bytes=4000, hopeless=frozenset({_INVALID_URL}), gap_s=1.0, http_says_it=True),
+        "apprise": Service(text_bytes=4000, hopeless=frozenset({INVALID_URL}), gap_s=1.0, http_says_it=True),
     }
 )
 _STRANGE_TRIES = 5
@@ -90,7 +90,7 @@ def is_rate_limit(service: Service, errcode: int, reason: str = "") -> bool:
 
 def classify(
     errcode: int | None, status: int, *, tries: int = 1, service: str = "wecom", reason: str = ""
-) -> Fate:
+) -> DeliveryResult:
     """What the answer to try number `tries` means.
 
     `errcode` None: there was none; `status` is then the HTTP status, 0 for no HTTP at all (time-out, refused).
@@ -98,12 +98,12 @@ def classify(
     later. A rate limit is retried without end, an errcode that is not known a few times.
     """
     kind = SERVICES[service]
-    strange = Fate.RETRY if tries < _STRANGE_TRIES else Fate.DROP
+    strange = DeliveryResult.RETRY if tries < _STRANGE_TRIES else DeliveryResult.DROP
     if errcode is None:
         theirs = kind.http_says_it and 300 <= status < 500 and status not in _MAY_PASS
-        return strange if theirs else Fate.RETRY
+        return strange if theirs else DeliveryResult.RETRY
     if errcode == 0:
-        return Fate.SENT if 200 <= status < 300 else Fate.RETRY
+        return DeliveryResult.SENT if 200 <= status < 300 else DeliveryResult.RETRY
     if errcode in kind.busy or status == _TOO_MANY_REQUESTS or is_rate_limit(kind, errcode, reason):
-        return Fate.RETRY
-    return Fate.DROP if errcode in kind.hopeless or _BAD_REQUEST.search(reason) else strange
+        return DeliveryResult.RETRY
+    return DeliveryResult.DROP if errcode in kind.hopeless or _BAD_REQUEST.search(reason) else strange

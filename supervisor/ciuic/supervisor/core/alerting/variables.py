@@ -6,7 +6,7 @@ from ciuic.config import RunConfig
 from ciuic.config.receivers import in_effect
 from ciuic.formats.journal.history import History
 from ciuic.messages import Message
-from ciuic.supervisor.core.alerting.failures import _run_arguments
+from ciuic.supervisor.core.alerting.failures import run_arguments
 
 
 def _lacking(history: History, config: RunConfig) -> list[str]:
@@ -26,5 +26,5 @@ def refusal(history: History, config: RunConfig) -> str:
     if any(history.alert_variables.values()) or not (names := _lacking(history, config)):
         return ""
     off = sorted({f"--set=alerts.{item.service}=[]" for item in config.alerts.receivers})
-    without = f"ciuic resume {_run_arguments(history, config)} {shlex.join(off)}"
+    without = f"ciuic resume {run_arguments(history, config)} {shlex.join(off)}"
     return Message("notify.choose", names=", ".join(names), without=without)

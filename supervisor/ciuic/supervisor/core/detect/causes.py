@@ -238,7 +238,7 @@ def _last(end: End, said: str = "") -> str:
         if end.exception_type not in text:
             text = f"{end.exception_type}: {text}" if text else end.exception_type
         return Message("detect.raised", text=one_line(text), type=end.exception_type, where=_raised_at(end))
-    return one_line(said or _BAR.sub("", "".join(_telling(end.lines)[-1:])))
+    return one_line(said or _BAR.sub("", "".join(telling(end.lines)[-1:])))
 
 
 def _raised_at(end: End) -> str:
@@ -252,7 +252,7 @@ def _opening(text: str) -> str:
     if _INVALID_FIELD.search(text):
         return text
     quoted = _QUOTED.match(text)
-    lines = _telling(re.findall(r"(?m)^.*\w.*", text[quoted.end() if quoted else 0 :]))
+    lines = telling(re.findall(r"(?m)^.*\w.*", text[quoted.end() if quoted else 0 :]))
     count = next((index for index, line in enumerate(lines, 1) if not line.rstrip().endswith(":")), None)
     return " ".join(lines[:count])
 
@@ -260,8 +260,8 @@ def _opening(text: str) -> str:
 def _gist(text: str) -> str:
     """An exception's invalid fields, else its last line that says something."""
     fields = [f"{name}: {problem}" for name, problem in _INVALID_FIELD.findall(text)]
-    return "; ".join(fields or _telling(text.split("\n"))[-1:])
+    return "; ".join(fields or telling(text.split("\n"))[-1:])
 
 
-def _telling(lines: Iterable[str]) -> list[str]:
+def telling(lines: Iterable[str]) -> list[str]:
     return [line for line in lines if line.strip() and not _BOILERPLATE.search(line)]

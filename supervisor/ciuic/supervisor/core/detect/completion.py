@@ -6,11 +6,11 @@ The exit is the program's decision, unless a signal or its time budget caused it
 from dataclasses import replace
 
 from ciuic.formats.journal.events import Judged
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import Message, join
 from ciuic.states import Cause, JobState, VerdictKind
 from ciuic.supervisor.core.detect.interruptions import why_saved
-from ciuic.supervisor.core.model.context import Look, progress, some
+from ciuic.supervisor.core.model.context import JudgeInput, progress, some
 from ciuic.supervisor.core.model.training import training_of
 from ciuic.supervisor.core.model.verdict import Verdict
 
@@ -20,73 +20,76 @@ _RECORDS_S = 30.0  # for the record of a checkpoint from the program's last mome
 _ENDED_BY_SLURM = frozenset({JobState.ENDED_LIMIT, JobState.ENDED_PREEMPTED, JobState.ENDED_CANCELLED})
 
 
-def checked(look: Look, completion: Verdict) -> Verdict | None:
+def checked(inputs: JudgeInput, completion: Verdict) -> Verdict | None:
     """The completion, or what it is in truth. None while that cannot be told, or if the job's end explains the exit."""
-    observation, training = look.observation, training_of(look.observation)
+    observation, training = inputs.observation, training_of(inputs.observation)
     if training is None or completion.kind is not VerdictKind.COMPLETED:
         return completion
-    if training.live and not _waited(look, _BEATS_S):
+    if training.live and not _waited(inputs, _BEATS_S):
         return None
     training = _with_earlier_total(
-        look, replace(training, step=max(training.step, _saved_step(look, training)))
+        inputs, replace(training, step=max(training.step, _saved_step(inputs, training)))
     )
-    signalled = look.pausing or any(beat.signal for _, beat in observation.agents)
+    signalled = inputs.pausing or any(beat.signal for _, beat in observation.agents)
     if training.step < training.total and (signalled or not training.finished):
-        if look.ending or (observation.job.state in _ENDED_BY_SLURM and not signalled):
+        if inputs.ending or (observation.job.state in _ENDED_BY_SLURM and not signalled):
             return None
         if signalled:
-            return _on_request(look, training)
-    return _unrequested(look, training, completion)
+            return _on_request(inputs, training)
+    return _unrequested(inputs, training, completion)
 
 
-def _unrequested(look: Look, training: Training, completion: Verdict) -> Verdict | None:
+def _unrequested(inputs: JudgeInput, training: TrainingStatus, completion: Verdict) -> Verdict | None:
     timed = training.out_of_time and not training.finished and not 0 < training.total <= training.step
-    if timed and not _not_continued(look, training):
+    if timed and not _not_continued(inputs, training):
         reason = join([_where(training), Message("completion.out_of_time")], "comma")
         return Verdict(kind=VerdictKind.SAVED, reason=reason, cause=Cause.EARLY_EXIT, step=training.step)
-    if lost := _lost_steps(look, training):
-        return None if look.ending else _failure(look, training, lost)
+    if lost := _lost_steps(inputs, training):
+        return None if inputs.ending else _failure(inputs, training, lost)
     if timed:
-        doubt = join([_where(training), _not_continued(look, training)], "comma")
-        return _qualified(training, completion, doubt) if _waited(look, _RECORDS_S) else None
+        doubt = join([_where(training), _not_continued(inputs, training)], "comma")
+        return _qualified(training, completion, doubt) if _waited(inputs, _RECORDS_S) else None
     caught = Message("completion.caught") if training.caught else ""
-    return _qualified(training, completion, join([_doubt(look, training), caught]))
+    return _qualified(training, completion, join([_doubt(inputs, training), caught]))
 
 
-def _qualified(training: Training, completion: Verdict, doubt: str) -> Verdict:
+def _qualified(training: TrainingStatus, completion: Verdict, doubt: str) -> Verdict:
     early = training.exact and training.step < training.total
     said = doubt or (join([_where(training), Message("completion.stopped_early")]) if early else "")
     limits = {**completion.limits, CAVEAT: bool(doubt)} if said else completion.limits
     return replace(completion, reason=join([completion.reason, said]), limits=limits)
 
 
-def with_total(look: Look, verdict: Verdict) -> Verdict:
+def with_total(inputs: JudgeInput, verdict: Verdict) -> Verdict:
     """A failure records the training's total, since the next start may exit before it shows one."""
-    training = training_of(look.observation) if verdict.failed else None
+    training = training_of(inputs.observation) if verdict.failed else None
     if training is None:
         return verdict
-    known = _with_earlier_total(look, training)
+    known = _with_earlier_total(inputs, training)
     facts = {"trained": True} if known.finished else {"total": known.total} if known.total else {}
     return replace(verdict, limits={**verdict.limits, **facts})
 
 
-def with_exited_rank(look: Look, verdict: Verdict) -> Verdict:
+def with_exited_rank(inputs: JudgeInput, verdict: Verdict) -> Verdict:
     """A hang, or the error of a rank that has lost its peer, is laid to the rank that has exited with 0."""
     follows = verdict.kind in {VerdictKind.HUNG, VerdictKind.STALLED} or verdict.cause.names_a_peer
-    training = training_of(look.observation) if follows else None
+    training = training_of(inputs.observation) if follows else None
     if training is None or not training.exited or training.finished:
         return verdict
     if verdict.kind is VerdictKind.STALLED:  # else the others may have work of their own
-        live = [worker for _, worker in look.live_workers]
+        live = [worker for _, worker in inputs.live_workers]
         in_step = all(worker.phase.in_step for worker in live) and not verdict.limits["working"]
-        if not (in_step or training.in_collective) or look.observation.watched_s <= verdict.limits["limit_s"]:
+        if (
+            not (in_step or training.in_collective)
+            or inputs.observation.watched_s <= verdict.limits["limit_s"]
+        ):
             return verdict
     ranks = training.exited
     return replace(
         verdict,
         kind=VerdictKind.CRASHED if verdict.cause.names_a_peer else VerdictKind.HUNG,
         reason=join(
-            [Message("completion.rank_exited", ranks=some(tuple(map(str, ranks)))), look.reached], "comma"
+            [Message("completion.rank_exited", ranks=some(tuple(map(str, ranks)))), inputs.reached], "comma"
         ),
         cause=Cause.HANG,
         suspects=ranks,
@@ -97,73 +100,73 @@ def with_exited_rank(look: Look, verdict: Verdict) -> Verdict:
     )
 
 
-def _waited(look: Look, seconds: float) -> bool:
-    observation = look.observation
+def _waited(inputs: JudgeInput, seconds: float) -> bool:
+    observation = inputs.observation
     since_s = observation.watched_s if observation.exits_seen_s is None else observation.exits_seen_s
-    return look.job_over or since_s > seconds + observation.lag_s
+    return inputs.job_over or since_s > seconds + observation.lag_s
 
 
-def _last_failure(look: Look) -> Judged | None:
-    at = (look.observation.attempt, look.observation.generation)
-    earlier = (item.verdict for item in reversed(look.history.failures))
+def _last_failure(inputs: JudgeInput) -> Judged | None:
+    at = (inputs.observation.attempt, inputs.observation.generation)
+    earlier = (item.verdict for item in reversed(inputs.history.failures))
     return next((item for item in earlier if (item.attempt, item.generation) < at), None)
 
 
-def _saved_step(look: Look, training: Training) -> int:
+def _saved_step(inputs: JudgeInput, training: TrainingStatus) -> int:
     """The checkpoint tells where a program stands that has shown no step, or has saved after its last line."""
-    saved = look.observation.checkpoint
+    saved = inputs.observation.checkpoint
     if saved is None or not saved.step_known or training.exact:
         return 0
     return saved.step if not training.step or saved.step == training.total else 0
 
 
-def _with_earlier_total(look: Look, training: Training) -> Training:
-    failure = _last_failure(look)
+def _with_earlier_total(inputs: JudgeInput, training: TrainingStatus) -> TrainingStatus:
+    failure = _last_failure(inputs)
     if training.total or training.finished or failure is None or "total" not in failure.limits:
         return training
     return replace(training, total=failure.limits["total"])
 
 
-def _has_saved(look: Look) -> bool:
-    observation, saved = look.observation, look.observation.checkpoint
+def _has_saved(inputs: JudgeInput) -> bool:
+    observation, saved = inputs.observation, inputs.observation.checkpoint
     at = (observation.attempt, observation.generation)
     if saved is not None and saved.flushed:  # that is not the program's doing
-        return look.generation is not None and look.generation.saved
+        return inputs.generation is not None and inputs.generation.saved
     return saved is not None and (saved.attempt, saved.generation) == at
 
 
-def _on_request(look: Look, training: Training) -> Verdict:
+def _on_request(inputs: JudgeInput, training: TrainingStatus) -> Verdict:
     """A program that handles the signal itself often exits with 0."""
-    cause, why = why_saved(look)
+    cause, why = why_saved(inputs)
     reason = join([Message("signals.exited", why=why), progress(training.step)], "comma")
     return Verdict(kind=VerdictKind.SAVED, reason=reason, cause=cause, step=training.step)
 
 
-def _where(training: Training) -> str:
+def _where(training: TrainingStatus) -> str:
     if not training.total:
         return Message("completion.exited")
     return Message("completion.short", step=training.step, total=training.total)
 
 
-def _not_continued(look: Look, training: Training) -> str:
+def _not_continued(inputs: JudgeInput, training: TrainingStatus) -> str:
     """Why another start would gain nothing after the program's time budget."""
-    failure, settings = _last_failure(look), look.config.checkpoint
+    failure, settings = _last_failure(inputs), inputs.config.checkpoint
     if failure is not None and failure.cause == Cause.EARLY_EXIT and training.step <= failure.step:
         return Message("completion.no_progress")
-    unseen = settings.resume == "self" and look.observation.checkpoint is None and not settings.foreign_glob
-    return "" if _has_saved(look) or (unseen and training.step > 0) else Message("completion.unsaved")
+    unseen = settings.resume == "self" and inputs.observation.checkpoint is None and not settings.foreign_glob
+    return "" if _has_saved(inputs) or (unseen and training.step > 0) else Message("completion.unsaved")
 
 
-def _failure(look: Look, training: Training, reason: str) -> Verdict:
+def _failure(inputs: JudgeInput, training: TrainingStatus, reason: str) -> Verdict:
     """Without a cause it is not acted on yet."""
-    cause = Cause.EARLY_EXIT if _waited(look, _RECORDS_S) else Cause.NONE
+    cause = Cause.EARLY_EXIT if _waited(inputs, _RECORDS_S) else Cause.NONE
     limits = {"step_known": training.step > 0}
     return Verdict(kind=VerdictKind.ENDED, reason=reason, cause=cause, step=training.step, limits=limits)
 
 
-def _reached(look: Look, training: Training) -> int:
+def _reached(inputs: JudgeInput, training: TrainingStatus) -> int:
     """The step of the last failure, if this start has ended behind it and short of that training's total."""
-    failure = _last_failure(look)
+    failure = _last_failure(inputs)
     if failure is None or failure.limits.get("trained"):
         return 0
     if training.finished and not (training.exact and training.total == failure.limits.get("total")):
@@ -171,26 +174,28 @@ def _reached(look: Look, training: Training) -> int:
     return failure.step if failure.limits.get("step_known", True) and failure.step > training.step else 0
 
 
-def _lost_steps(look: Look, training: Training) -> str:
+def _lost_steps(inputs: JudgeInput, training: TrainingStatus) -> str:
     """A start that has saved may have gone on to another training, unless its ranks report the same total."""
-    failure, reached = _last_failure(look), _reached(look, training)
+    failure, reached = _last_failure(inputs), _reached(inputs, training)
     if failure is None or not reached or training.finished or training.relative:
         return ""
     same = training.exact and training.total == failure.limits.get("total")
-    lost = same or not _has_saved(look)
+    lost = same or not _has_saved(inputs)
     return Message("completion.behind", step=training.step, reached=reached) if lost else ""
 
 
-def _doubt(look: Look, training: Training) -> str:
+def _doubt(inputs: JudgeInput, training: TrainingStatus) -> str:
     """Why the training may be unfinished."""
     if training.abandoned and not training.finished:
         return Message("completion.abandoned", count=training.abandoned)
-    total = training.total or (look.history.target_steps if training.step else 0)
+    total = training.total or (inputs.history.target_steps if training.step else 0)
     if training.step < total and not training.finished:
         return Message("completion.perhaps_short", step=training.step, total=total)
-    if reached := _reached(look, training):
+    if reached := _reached(inputs, training):
         return Message("completion.behind", step=training.step, reached=reached)
-    all_nodes = not look.observation.unlisted_beating and len(look.observation.agents) >= len(look.members)
-    if look.launched and all_nodes and training.ranks < training.world_size:
+    all_nodes = not inputs.observation.unlisted_beating and len(inputs.observation.agents) >= len(
+        inputs.members
+    )
+    if inputs.launched and all_nodes and training.ranks < training.world_size:
         return Message("completion.unseen", seen=training.ranks, all=training.world_size)
     return Message("completion.remote") if training.remote and not training.ranks else ""

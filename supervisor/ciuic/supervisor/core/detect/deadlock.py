@@ -5,7 +5,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 
 from ciuic.formats.protocol.evidence import Collective, NodeEvidence, WorkerEvidence
 from ciuic.messages import Message, join
-from ciuic.supervisor.core.detect.flight_recorder import _POINT_TO_POINT, call_of
+from ciuic.supervisor.core.detect.flight_recorder import POINT_TO_POINT, call_of
 from ciuic.supervisor.core.detect.stacks import groups
 from ciuic.supervisor.core.messages.ranks import some_ranks
 
@@ -28,7 +28,7 @@ def waiting_ranks(found: Iterable[NodeEvidence]) -> tuple[int, ...]:
             and all(
                 0 < call.at < node.at - _WAITING_S
                 for call in worker.collectives
-                if call.name not in _POINT_TO_POINT
+                if call.name not in POINT_TO_POINT
             )
         )
     )
@@ -58,7 +58,7 @@ def _different_calls(workers: Sequence[WorkerEvidence]) -> Mapping[int, Collecti
     coalesced = set()
     for worker in workers:
         for call in worker.collectives:
-            if not call.done and call.name not in _POINT_TO_POINT:
+            if not call.done and call.name not in POINT_TO_POINT:
                 place = (_group(call), call.seq)
                 if worker.rank in places.setdefault(place, {}) or _PART.fullmatch(call.name):
                     coalesced.add(place)
@@ -114,7 +114,7 @@ def _entered_by_all(workers: Iterable[WorkerEvidence]) -> Mapping[_Group, int]:
 
 def _awaited(worker: WorkerEvidence) -> Collective | None:
     """The send or receive in which the main thread is blocked."""
-    return next((call for call in worker.collectives if call.name in _POINT_TO_POINT and not call.done), None)
+    return next((call for call in worker.collectives if call.name in POINT_TO_POINT and not call.done), None)
 
 
 def _may_complete(

@@ -5,14 +5,14 @@ from collections.abc import Iterator
 from ciuic.formats.journal.warnings import Warned
 from ciuic.messages import Message
 from ciuic.messages.compose import byte_count
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.verdict import Verdict
 
 _NEXT, _LATER = "disk", "disk_later"
 
 
-def disk_warnings(look: Look) -> Iterator[Warned]:
-    first = (beat for seen, beat in look.observation.agents if seen.node in look.members[:1])
+def disk_warnings(inputs: JudgeInput) -> Iterator[Warned]:
+    first = (beat for seen, beat in inputs.observation.agents if seen.node in inputs.members[:1])
     if (facts := next((beat.health.get("disk") for beat in first), None)) is None:
         return
     if not facts.get("next"):
@@ -29,10 +29,10 @@ def disk_warnings(look: Look) -> Iterator[Warned]:
     )
 
 
-def full_disk(look: Look, verdict: Verdict) -> str:
+def full_disk(inputs: JudgeInput, verdict: Verdict) -> str:
     """Why a failed write is a full disk, if it is. Torch's errors do not say so, and only the node sees a quota."""
-    facts, unwritten = look.observation.resume, verdict.entry == "checkpoint-write-failed"
+    facts, unwritten = inputs.observation.resume, verdict.entry == "checkpoint-write-failed"
     if unwritten and facts and facts.full_folder:
         return Message("disk.no_space", mount=facts.full_folder)
-    warned = _NEXT in look.history.warnings and (unwritten or "iostream error" in verdict.reason)
+    warned = _NEXT in inputs.history.warnings and (unwritten or "iostream error" in verdict.reason)
     return Message("space.as_warned") if warned else ""

@@ -8,7 +8,7 @@ from ciuic.messages import Message, join
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.detect.non_finite import finding_in
 from ciuic.supervisor.core.detect.worker_output import sample_window
-from ciuic.supervisor.core.model.context import Look, progress
+from ciuic.supervisor.core.model.context import JudgeInput, progress
 from ciuic.supervisor.core.model.metrics_window import Numbers
 from ciuic.supervisor.core.model.replay import Answer, answer_of
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -25,25 +25,25 @@ _RULES: dict[str, str] = {
 }
 
 
-def judge_numbers(look: Look) -> Verdict | None:
+def judge_numbers(inputs: JudgeInput) -> Verdict | None:
     """The first class of trouble that shows, with the policy's answer; None when the numbers are as usual.
 
     Only rows of the generation that is watched count: those before a roll-back have been answered.
     """
-    curve = look.observation.curve
-    at = (look.observation.attempt, look.observation.generation)
+    curve = inputs.observation.curve
+    at = (inputs.observation.attempt, inputs.observation.generation)
     if curve is None or curve.numbers is None or (curve.attempt, curve.generation) != at:
         return None
     for cause, describe in _CLASSES:
         # The agents' own report says more. A heartbeat may show a step before its loss is known.
-        awaited = curve.sampled and look.observation.step <= curve.numbers.last_good + 1
-        if cause is Cause.NAN and (awaited or finding_in(look.observation) is not None):
+        awaited = curve.sampled and inputs.observation.step <= curve.numbers.last_good + 1
+        if cause is Cause.NAN and (awaited or finding_in(inputs.observation) is not None):
             continue
-        rule = rule_for(cause, look.config)
-        what = describe(curve.numbers, look.config)
+        rule = rule_for(cause, inputs.config)
+        what = describe(curve.numbers, inputs.config)
         if what and rule != "ignore":
             # Samples of a custom script's loss are grounds for an alert, not for ending it.
-            return _verdict(look, cause, what, curve.numbers, "tell" if curve.sampled else rule)
+            return _verdict(inputs, cause, what, curve.numbers, "tell" if curve.sampled else rule)
     return None
 
 
@@ -115,9 +115,9 @@ _CLASSES: tuple[tuple[Cause, Callable[[Numbers, RunConfig], str]], ...] = (
 )
 
 
-def _verdict(look: Look, cause: Cause, what: str, numbers: Numbers, rule: str) -> Verdict:
+def _verdict(inputs: JudgeInput, cause: Cause, what: str, numbers: Numbers, rule: str) -> Verdict:
     """Rolled back only where there is a checkpoint to go back to, and when something shows from where on it is bad."""
-    observation = look.observation
+    observation = inputs.observation
     last_good = numbers.last_good if numbers.last_good >= 0 else observation.step
     checkpoint = observation.checkpoint
     reachable = checkpoint is not None and checkpoint.up_to(last_good) is not None

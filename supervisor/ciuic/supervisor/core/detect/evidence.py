@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ciuic.formats.journal.events import Judged
-from ciuic.formats.protocol.evidence import NodeEvidence, WorkerEvidence, _reads_batch
+from ciuic.formats.protocol.evidence import NodeEvidence, WorkerEvidence, reads_batch
 from ciuic.formats.protocol.gpu_health import LOST, query_errors
 from ciuic.messages import Message, join
 from ciuic.messages.compose import aside, because
@@ -37,34 +37,34 @@ def digest(found: Sequence[NodeEvidence], advanced_s: float | None = None) -> Ma
 
 
 @dataclass(frozen=True, kw_only=True)
-class Accused:
+class Blocker:
     """Who kept the others waiting, and in which phase: the page's, or `collective`. Empty: the evidence does not tell."""
 
     ranks: tuple[int, ...] = ()
     phase: str = ""
 
 
-def accused(found: Sequence[NodeEvidence]) -> Accused:
+def accused(found: Sequence[NodeEvidence]) -> Blocker:
     """What no step and no phase of the pages tells: who left a collective out, or that all are stuck in the same."""
     workers = {worker.rank: worker for node in found for worker in node.workers if worker.os_state}
     told = next(iter(findings(workers.values())), None)
     stopped = _stopped(workers.values())
     if stopped and (told is None or told.fault is Fault.STUCK):
-        return Accused(ranks=stopped, phase=_phase([workers[rank] for rank in stopped]))
+        return Blocker(ranks=stopped, phase=_phase([workers[rank] for rank in stopped]))
     if told is None:
         stuck = bool(workers) and all(group.waits for group in groups(workers.values()))
-        return Accused(phase=COLLECTIVE if stuck else "")
+        return Blocker(phase=COLLECTIVE if stuck else "")
     if told.fault is Fault.STUCK:
-        return Accused(phase=COLLECTIVE)
+        return Blocker(phase=COLLECTIVE)
     there = [workers[rank] for rank in told.ranks if rank in workers]
     if told.fault is Fault.MISMATCH:
-        return Accused(ranks=told.ranks, phase=COLLECTIVE)
-    return Accused(ranks=told.ranks, phase=_phase(there))
+        return Blocker(ranks=told.ranks, phase=COLLECTIVE)
+    return Blocker(ranks=told.ranks, phase=_phase(there))
 
 
-def _loading_ranks(found: Sequence[NodeEvidence]) -> tuple[int, ...]:
+def loading_ranks(found: Sequence[NodeEvidence]) -> tuple[int, ...]:
     """The ranks that wait for their DataLoader; none if any of them or their loaders waits for storage or the network."""
-    ranks = [worker for node in found for worker in node.workers if _reads_batch(worker)]
+    ranks = [worker for node in found for worker in node.workers if reads_batch(worker)]
     for item in (*ranks, *(loader for node in found for loader in node.loaders)):
         if item.os_state == "D" or any(_NETWORK.search(frame.file) for frame in item.threads[0].frames):
             return ()

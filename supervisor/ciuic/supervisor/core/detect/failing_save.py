@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from ciuic.formats.journal.warnings import Warned
 from ciuic.messages import Message
 from ciuic.states import RunState
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 
 
-def failing_save(look: Look) -> Iterator[Warned]:
-    seen, save = look.observation, look.observation.checkpoint
+def failing_save(inputs: JudgeInput) -> Iterator[Warned]:
+    seen, save = inputs.observation, inputs.observation.checkpoint
     found = seen.resume and seen.resume.failing_save
-    if found and look.history.state is not RunState.PENDING:  # or it is about the script before its fix
+    if found and inputs.history.state is not RunState.PENDING:  # or it is about the script before its fix
         which = (
             Message("failing_save.at_step", step=found.step) if found.step else Message("failing_save.next")
         )

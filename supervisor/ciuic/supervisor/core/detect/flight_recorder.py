@@ -8,7 +8,7 @@ from enum import StrEnum
 from ciuic.formats.protocol.evidence import Collective, WorkerEvidence
 from ciuic.messages import Message
 
-_POINT_TO_POINT = frozenset({"send", "recv"})
+POINT_TO_POINT = frozenset({"send", "recv"})
 
 
 class Fault(StrEnum):
@@ -108,7 +108,7 @@ def _mismatch(name: str, calls: Mapping[int, Mapping[int, Collective]]) -> Findi
     common = set.intersection(*(set(mine) for mine in calls.values()))
     for seq in sorted(common):
         kinds = {rank: call_of(mine[seq]) for rank, mine in calls.items()}
-        paired = set(kinds.values()) <= _POINT_TO_POINT
+        paired = set(kinds.values()) <= POINT_TO_POINT
         if paired or len(set(kinds.values())) == 1 or all(mine[seq].done for mine in calls.values()):
             continue
         usual, count = Counter(kinds.values()).most_common(1)[0]

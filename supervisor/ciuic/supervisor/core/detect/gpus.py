@@ -6,11 +6,11 @@ from ciuic.config.executors import executor_of
 from ciuic.formats.journal.warnings import Warned
 from ciuic.formats.protocol.gpu_health import FaultKind, GpuFault
 from ciuic.formats.protocol.gpu_recovery import GPUS, RECOVER_IMEX
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import Message, join
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.detect.exits import WELL
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.diagnose.live import diagnose_lines
 
@@ -28,25 +28,25 @@ _ENTRIES = {
 }
 
 
-def judge_gpus(look: Look) -> Verdict | None:
+def judge_gpus(inputs: JudgeInput) -> Verdict | None:
     """NODE_LOST: a node that this generation needs has a faulty GPU, whether or not its workers have noticed."""
-    job = look.config.job
+    job = inputs.config.job
     faulty = [
         (seen, beat)
-        for seen, beat in look.observation.agents
+        for seen, beat in inputs.observation.agents
         if beat.gpu_faults and beat.done_code not in WELL
     ]
-    if look.members:
-        faulty = [(seen, beat) for seen, beat in faulty if seen.node in look.member_set]
+    if inputs.members:
+        faulty = [(seen, beat) for seen, beat in faulty if seen.node in inputs.member_set]
     elif executor_of(job).chooses_nodes or len(faulty) <= job.spare_nodes:
         return None  # before the first start such a node leaves, as after a failed preflight check
-    if not faulty or look.ending:
+    if not faulty or inputs.ending:
         return None
     faulty.sort(key=lambda pair: -(pair[1].gpu_faults[0].age_s + pair[0].silent_s))
     seen, beat = faulty[0]
     first, faults = beat.gpu_faults[0], describe([beat for _, beat in faulty])
-    if look.observation.workers:
-        reason = Message("gpu_health.verdict", faults=faults, progress=look.reached)
+    if inputs.observation.workers:
+        reason = Message("gpu_health.verdict", faults=faults, progress=inputs.reached)
     else:
         reason = Message("gpu_health.verdict_before_start", faults=faults)
     nodes = tuple(seen.node for seen, _ in faulty)
@@ -56,38 +56,38 @@ def judge_gpus(look: Look) -> Verdict | None:
         cause=Cause.GPU_HARDWARE,
         suspects=tuple(
             worker.rank
-            for seen, worker in look.observation.workers
+            for seen, worker in inputs.observation.workers
             if seen.node in nodes and not worker.stand_in
         ),
         nodes=nodes,
-        step=look.observation.step,
+        step=inputs.observation.step,
         entry=_entry(first),
         detected_s=first.age_s + seen.silent_s,
         limits={"gpu": first.gpu, "fault": first.kind, "detail": first.detail},
     )
 
 
-def _judge_drain(look: Look) -> Verdict | None:
+def judge_drain(inputs: JudgeInput) -> Verdict | None:
     """A restart that blames no node. A program that cannot resume is left running."""
-    if look.ending or look.history.resume_method == "none" or look.history.newest_checkpoint is None:
+    if inputs.ending or inputs.history.resume_method == "none" or inputs.history.newest_checkpoint is None:
         return None
-    for seen, beat in look.observation.agents:
+    for seen, beat in inputs.observation.agents:
         gpus = beat.health.get(GPUS, {}).get("drain")
-        current = gpus and beat.generation == look.observation.generation
+        current = gpus and beat.generation == inputs.observation.generation
         if current and (ranks := [one.rank for one in beat.workers if one.exit_code is None]):
             return Verdict(
                 kind=VerdictKind.CRASHED,
                 reason=Message("gpu_health.drain", node=seen.node, gpu=gpus[0]),
                 cause=Cause.GPU_ERROR,
                 suspects=tuple(ranks),
-                step=look.observation.step,
+                step=inputs.observation.step,
                 entry="xid-drain",
             )
     return None
 
 
-def _contained_errors(look: Look) -> Iterator[Warned]:
-    for seen, beat in look.observation.agents:
+def contained_errors(inputs: JudgeInput) -> Iterator[Warned]:
+    for seen, beat in inputs.observation.agents:
         for gpu in beat.health.get(GPUS, {}).get("contained", ()):
             reason = Message(
                 "gpu_health.on_node", node=seen.node, faults=Message("gpu_health.contained", gpu=gpu)
@@ -97,7 +97,7 @@ def _contained_errors(look: Look) -> Iterator[Warned]:
             )
 
 
-def describe(beats: Sequence[Beat]) -> str:
+def describe(beats: Sequence[Heartbeat]) -> str:
     """Node, GPU and cause of the faults in these heartbeats."""
     parts = [Message("gpu_health.on_node", node=beat.node, faults=faults_of(beat)) for beat in beats[:_NAMED]]
     if len(beats) > _NAMED:
@@ -105,7 +105,7 @@ def describe(beats: Sequence[Beat]) -> str:
     return join(parts)
 
 
-def faults_of(beat: Beat) -> str:
+def faults_of(beat: Heartbeat) -> str:
     """GPU and cause of the faults of one node."""
     return join([fault.message for fault in beat.gpu_faults], "comma")
 

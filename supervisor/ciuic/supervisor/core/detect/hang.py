@@ -3,15 +3,15 @@
 from dataclasses import dataclass, replace
 
 from ciuic.formats.journal.own_error import LOADER_HANG
-from ciuic.formats.protocol.heartbeat import WorkerBeat
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.messages import Message, join
 from ciuic.states import Cause, Phase, Source, VerdictKind
 from ciuic.supervisor.core.detect.stall import (
-    _MARGIN,
+    MARGIN,
     Deadline,
-    _loader_hang_at,
     deadline,
+    loader_hang_at,
     stall_evidence,
     usual_without_stalls,
     with_learned_stalls,
@@ -28,18 +28,24 @@ from ciuic.supervisor.core.detect.suspects import (
 )
 from ciuic.supervisor.core.detect.timeouts import (
     Limit,
-    _shortest_limit_s,
     is_busy,
     knows_phase,
     limit_for,
     longer_if_busy,
     patient_limit,
+    shortest_limit_s,
     standstill,
     usual_of,
 )
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import Look, distinct_workers, is_training, output_idle_s, position
+from ciuic.supervisor.core.model.context import (
+    JudgeInput,
+    distinct_workers,
+    is_training,
+    output_idle_s,
+    position,
+)
 from ciuic.supervisor.core.model.observation import NodeSeen
 from ciuic.supervisor.core.model.progress_sources import has_signal, is_stopped, knows_step, witnesses
 from ciuic.supervisor.core.model.training import training_of
@@ -61,7 +67,7 @@ class Standstill:
     """
 
     suspects: list[Placed]
-    worker: WorkerBeat
+    worker: WorkerHeartbeat
     everywhere: bool
     idle_s: float
     still_s: float
@@ -73,39 +79,39 @@ class Standstill:
     waiting: bool = False
 
 
-def judge_hang(look: Look) -> Verdict | None:
+def judge_hang(inputs: JudgeInput) -> Verdict | None:
     """STALLED at the learned limit; HUNG on proof, or when the stall outlasts its deadline."""
-    found = None if _all_moving(look) or _profiling(look) else standstill_of(look)
+    found = None if _all_moving(inputs) or _profiling(inputs) else standstill_of(inputs)
     if found is None:
         return None
-    found = _after_loader_hang(look, found)
+    found = _after_loader_hang(inputs, found)
     first = found.stall or found.timeout
-    stall = look.history.open_stall  # only progress ends it: our own dump moves bytes
+    stall = inputs.history.open_stall  # only progress ends it: our own dump moves bytes
     lasts = found.stall is not None and stall is not None and found.idle_s >= stall.seen.limits["stalled_s"]
     if found.still_s <= first.seconds and found.idle_s <= found.timeout.ceiling_s and not lasts:
         return None
-    if any(_may_explain(seen, found.worker, look.config.monitor.beat_s) for seen in _present(look)):
+    if any(_may_explain(seen, found.worker, inputs.config.monitor.beat_s) for seen in _present(inputs)):
         return None  # the rules for nodes decide as soon as its silence is long enough, or its beat is back
     if found.stall is not None:
-        return _judge_stall(look, found, found.stall)
+        return _judge_stall(inputs, found, found.stall)
     # Eyes that were shut judge nothing: the standstill must lie within what we have watched.
-    return _hung(look, found, first) if look.observation.watched_s > first.seconds else None
+    return _hung(inputs, found, first) if inputs.observation.watched_s > first.seconds else None
 
 
-def advanced_s(look: Look) -> float | None:
+def advanced_s(inputs: JudgeInput) -> float | None:
     """Seconds since the last progress of a run that advances. None if it starts, stalls or shows no progress."""
-    failed = look.generation is None or look.generation.failure is not None
-    if failed or look.history.open_stall or not is_training(look.observation, look.history):
+    failed = inputs.generation is None or inputs.generation.failure is not None
+    if failed or inputs.history.open_stall or not is_training(inputs.observation, inputs.history):
         return None
-    if (found := standstill_of(look)) is None:
+    if (found := standstill_of(inputs)) is None:
         return None
-    limit_s = found.stall.seconds if found.stall else look.config.monitor.hang_floor_s
+    limit_s = found.stall.seconds if found.stall else inputs.config.monitor.hang_floor_s
     return found.idle_s if found.idle_s <= limit_s else None
 
 
-def _after_loader_hang(look: Look, found: Standstill) -> Standstill:
+def _after_loader_hang(inputs: JudgeInput, found: Standstill) -> Standstill:
     """A restart begins at the step of that hang, where the long limit of a first step would apply."""
-    before, monitor = _loader_hang_at(look.history, found.worker.step), look.config.monitor
+    before, monitor = loader_hang_at(inputs.history, found.worker.step), inputs.config.monitor
     if before is None or not (found.worker.phase.in_step or found.worker.phase is Phase.UNKNOWN):
         return found
     seconds = max(monitor.hang_floor_s, before.limits["limit_s"] - monitor.grace_s)
@@ -113,66 +119,68 @@ def _after_loader_hang(look: Look, found: Standstill) -> Standstill:
     return replace(found, stall=limit, learned=limit if found.inferred else None)
 
 
-def _all_moving(look: Look) -> bool:
+def _all_moving(inputs: JudgeInput) -> bool:
     """Whether no limit can have passed. This spares a large healthy run the search for the rank that is behind."""
-    idle_s = max((worker.idle_s for worker in distinct_workers(look.observation)), default=0.0)
-    return look.history.open_stall is None and idle_s <= _shortest_limit_s(look.config.monitor)
+    idle_s = max((worker.idle_s for worker in distinct_workers(inputs.observation)), default=0.0)
+    return inputs.history.open_stall is None and idle_s <= shortest_limit_s(inputs.config.monitor)
 
 
-def _profiling(look: Look) -> bool:
+def _profiling(inputs: JudgeInput) -> bool:
     """Whether a script's rank starts or exports a profile. The others wait for it in any phase."""
-    limit_s = look.config.monitor.save_s
-    pauses = any(item.phase is Phase.PROFILE and item.idle_s <= limit_s for _, item in look.live_workers)
-    return pauses and not can(look.observation, look.config, Capability.FULL_PROGRESS)
+    limit_s = inputs.config.monitor.save_s
+    pauses = any(item.phase is Phase.PROFILE and item.idle_s <= limit_s for _, item in inputs.live_workers)
+    return pauses and not can(inputs.observation, inputs.config, Capability.FULL_PROGRESS)
 
 
-def _judge_stall(look: Look, found: Standstill, limit: Limit) -> Verdict | None:
+def _judge_stall(inputs: JudgeInput, found: Standstill, limit: Limit) -> Verdict | None:
     """Reporting a stall ends nothing, so unlike a hang it needs only one observation."""
-    watched_s = look.observation.watched_s
+    watched_s = inputs.observation.watched_s
     patient = found.inferred and found.learned is None
     if found.learned is not None:
         end = deadline(
-            look, replace(found.worker, idle_s=found.idle_s), found.learned, _other_signs(look, found)
+            inputs, replace(found.worker, idle_s=found.idle_s), found.learned, _other_signs(inputs, found)
         )
     else:
-        end = Deadline(limit=found.timeout) if patient else deadline(look, found.worker, limit)
+        end = Deadline(limit=found.timeout) if patient else deadline(inputs, found.worker, limit)
     still_s = found.still_s if found.learned is None else found.idle_s
     overdue = still_s > end.limit.seconds or found.idle_s > end.limit.ceiling_s
     if overdue and watched_s > (end.limit if patient else limit).seconds:
-        return _hung(look, found, end.limit)
-    evidence = stall_evidence(look.history)
+        return _hung(inputs, found, end.limit)
+    evidence = stall_evidence(inputs.history)
     if evidence and evidence.mismatch and watched_s > limit.seconds:
-        return _mismatched(look, found, limit, evidence.mismatch)
-    stopped = judge_stopped(look)
-    if stopped and stopped.failed and not (stopped.limits["os_state"] == "t" and _dumping(look)):
+        return _mismatched(inputs, found, limit, evidence.mismatch)
+    stopped = judge_stopped(inputs)
+    if stopped and stopped.failed and not (stopped.limits["os_state"] == "t" and _dumping(inputs)):
         return stopped
-    if look.history.open_stall is None and any(is_stopped(item) for _, item in look.live_workers):
+    if inputs.history.open_stall is None and any(is_stopped(item) for _, item in inputs.live_workers):
         return None  # the stop will end or become proof within seconds, and a dump would delay the restart
-    return _stalled(look, found, limit, end)
+    return _stalled(inputs, found, limit, end)
 
 
-def standstill_of(look: Look) -> Standstill | None:
+def standstill_of(inputs: JudgeInput) -> Standstill | None:
     """Only the rank furthest behind can hang a run: all others wait for it. None if progress cannot be measured."""
     # A node whose beat is late may hide the rank that is behind.
-    if any(not look.is_fresh(seen) for seen in _present(look)):
+    if any(not inputs.is_fresh(seen) for seen in _present(inputs)):
         return None
-    watched = {id(worker) for worker in witnesses(worker for _, worker in look.live_workers)}
-    live = tuple((seen, _unless_brief(look, item)) for seen, item in look.live_workers if id(item) in watched)
+    watched = {id(worker) for worker in witnesses(worker for _, worker in inputs.live_workers)}
+    live = tuple(
+        (seen, _unless_brief(inputs, item)) for seen, item in inputs.live_workers if id(item) in watched
+    )
     if not live:
         return None
     reporting = tuple(pair for pair in live if pair[1].source in {Source.PROGRAM, Source.PROCESS})
-    if look.measurable and any(worker.source is Source.PROGRAM for _, worker in reporting):
-        return _reported(look, reporting)
+    if inputs.measurable and any(worker.source is Source.PROGRAM for _, worker in reporting):
+        return _reported(inputs, reporting)
     measured = any(has_signal(worker) for _, worker in live) and not any(is_stopped(item) for _, item in live)
-    return _inferred(look, live) if measured else None
+    return _inferred(inputs, live) if measured else None
 
 
-def _unless_brief(look: Look, worker: WorkerBeat) -> WorkerBeat:
+def _unless_brief(inputs: JudgeInput, worker: WorkerHeartbeat) -> WorkerHeartbeat:
     """The worker without a stop that proves nothing yet: debuggers and stack dumps stop a process for a moment."""
-    if worker.os_state not in _STOPPED or not look.config.monitor.grace_s:
+    if worker.os_state not in _STOPPED or not inputs.config.monitor.grace_s:
         return worker
-    monitor = look.config.monitor
-    if worker.os_state == "t" and _dumping(look):
+    monitor = inputs.config.monitor
+    if worker.os_state == "t" and _dumping(inputs):
         lasts = False
     elif worker.stopped_s is None:  # not in older heartbeats, nor in the observations stored from them
         lasts = worker.os_state == "T"
@@ -181,40 +189,43 @@ def _unless_brief(look: Look, worker: WorkerBeat) -> WorkerBeat:
     return worker if lasts else replace(worker, os_state="S")
 
 
-def _dumping(look: Look) -> bool:
+def _dumping(inputs: JudgeInput) -> bool:
     """Whether the tracer of a process may be our own py-spy."""
-    return look.history.open_stall is not None and stall_evidence(look.history) is None
+    return inputs.history.open_stall is not None and stall_evidence(inputs.history) is None
 
 
-def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
+def _inferred(inputs: JudgeInput, live: tuple[Placed, ...]) -> Standstill:
     """Inferred signals do not show who waits for whom: the run hangs when no worker has moved within the longest limit."""
     workers = [worker for _, worker in live]
     limits = (
-        patient_limit(item, look.config.monitor, first_step_done=look.first_step_done(item))
+        patient_limit(item, inputs.config.monitor, first_step_done=inputs.first_step_done(item))
         for item in workers
     )
     limit = max(limits, key=lambda item: item.seconds)
     phases_known = all(map(knows_phase, workers))
     if not phases_known:
         limit = longer_if_busy(limit, workers)
-    idle_s, training = min(item.idle_s for item in workers), training_of(look.observation) or Training()
+    idle_s, training = (
+        min(item.idle_s for item in workers),
+        training_of(inputs.observation) or TrainingStatus(),
+    )
     logs = not (phases_known or training.in_collective)
-    signs = [item.quiet_s for item in workers] + [output_idle_s(look.observation) if logs else None]
+    signs = [item.quiet_s for item in workers] + [output_idle_s(inputs.observation) if logs else None]
     behind = _behind(live) if phases_known else list(live)
     if training.waiting:
         awaited = frozenset(training.awaited)
         behind = [pair for pair in behind if pair[1].rank in awaited] or behind
     suspects = _suspects(
-        behind, all_are=len(behind) == len(live), waits_spin=look.config.job.gpus_per_node > 0
+        behind, all_are=len(behind) == len(live), waits_spin=inputs.config.job.gpus_per_node > 0
     )
-    stall, phase = _inferred_stall(look, workers, limit)
-    learned = _learned(look, workers, training, limit, stall, phase)
+    stall, phase = _inferred_stall(inputs, workers, limit)
+    learned = _learned(inputs, workers, training, limit, stall, phase)
     if learned is not None:
         stall, limit = learned, replace(limit, ceiling_s=learned.ceiling_s)
     elif stall is not None and stall.seconds >= limit.seconds:
         stall = None
     waiting = training.in_collective and training.waiting >= len(workers)
-    if waiting and (early := _early(look, stall or limit)).seconds < limit.seconds:
+    if waiting and (early := _early(inputs, stall or limit)).seconds < limit.seconds:
         stall = early
     return Standstill(
         suspects=suspects[:MOST_SUSPECTS],
@@ -233,15 +244,15 @@ def _inferred(look: Look, live: tuple[Placed, ...]) -> Standstill:
 
 
 def _learned(
-    look: Look,
-    workers: list[WorkerBeat],
-    training: Training,
+    inputs: JudgeInput,
+    workers: list[WorkerHeartbeat],
+    training: TrainingStatus,
     timeout: Limit,
     stall: Limit | None,
     phase: Phase,
 ) -> Limit | None:
     """The stall limit of a program in which the hook sees optimizer steps, unless the user has set its timeout."""
-    monitor, usual = look.config.monitor, usual_without_stalls(look)
+    monitor, usual = inputs.config.monitor, usual_without_stalls(inputs)
     unset = all(
         map(
             monitor.is_default,
@@ -250,81 +261,83 @@ def _learned(
     )
     # A restart that loses the whole training needs more than silence.
     loses_all = (
-        look.history.resume_method == "none" and not training.waiting and monitor.hang_grace_s != "auto"
+        inputs.history.resume_method == "none" and not training.waiting and monitor.hang_grace_s != "auto"
     )
     if (
         stall is None
         or not training.stepping
         or not unset
         or loses_all
-        or not all(map(look.first_step_done, workers))
+        or not all(map(inputs.first_step_done, workers))
     ):
         return None
-    longest = max((*look.observation.usual.values(), *look.history.longest_stalls.values(), 0.0))
+    longest = max((*inputs.observation.usual.values(), *inputs.history.longest_stalls.values(), 0.0))
     ceiling_s = max(timeout.ceiling_s, _LONGER * longest)
     if phase is Phase.UNKNOWN and usual:
         known = max(usual_of(Phase.FORWARD, usual) or 0.0, usual.get(phase.word, 0.0))
         first = replace(
             timeout, seconds=max(monitor.hang_floor_s, monitor.hang_factor * known), usual_s=known, busy=False
         )
-        stall = with_learned_stalls(look, replace(first, ceiling_s=ceiling_s), phase)
+        stall = with_learned_stalls(inputs, replace(first, ceiling_s=ceiling_s), phase)
     elif stall.usual_s is None:
         return None
     seconds = min(
-        ceiling_s, max(stall.seconds, _MARGIN * (usual_of(phase, look.history.longest_stalls) or 0.0))
+        ceiling_s, max(stall.seconds, MARGIN * (usual_of(phase, inputs.history.longest_stalls) or 0.0))
     )
     return replace(stall, seconds=seconds, ceiling_s=ceiling_s, ceiling_setting=timeout.ceiling_setting)
 
 
-def _early(look: Look, limit: Limit) -> Limit:
+def _early(inputs: JudgeInput, limit: Limit) -> Limit:
     """Ranks that all wait are examined at once, since a deadlock can be proved. Each false alarm doubles the time."""
-    harmless = sum(bool(item.over and item.seen.limits.get("waiting")) for item in look.history.stalls)
+    harmless = sum(bool(item.over and item.seen.limits.get("waiting")) for item in inputs.history.stalls)
     return replace(
-        limit, seconds=min(limit.seconds, look.config.monitor.hang_floor_s * 2 ** min(harmless, 16))
+        limit, seconds=min(limit.seconds, inputs.config.monitor.hang_floor_s * 2 ** min(harmless, 16))
     )
 
 
-def _other_signs(look: Look, found: Standstill) -> float | None:
+def _other_signs(inputs: JudgeInput, found: Standstill) -> float | None:
     """Seconds since another process of the job has computed, or since output if that is the only sign of a phase."""
-    training = training_of(look.observation) or Training()
+    training = training_of(inputs.observation) or TrainingStatus()
     logs = found.learned_as is Phase.UNKNOWN and not training.in_collective
-    signs = (training.others_idle_s, output_idle_s(look.observation) if logs else None)
+    signs = (training.others_idle_s, output_idle_s(inputs.observation) if logs else None)
     return min((seconds for seconds in signs if seconds is not None), default=None)
 
 
-def _inferred_stall(look: Look, workers: list[WorkerBeat], timeout: Limit) -> tuple[Limit | None, Phase]:
+def _inferred_stall(
+    inputs: JudgeInput, workers: list[WorkerHeartbeat], timeout: Limit
+) -> tuple[Limit | None, Phase]:
     """The most patient of the phases' learned limits. Without phases it starts at the grace period."""
-    monitor = look.config.monitor
+    monitor = inputs.config.monitor
     if not monitor.grace_s or any(worker.phase is Phase.EXIT for worker in workers):
         return None, Phase.UNKNOWN
     if not all(map(knows_phase, workers)):
         first = replace(timeout, seconds=monitor.grace_s, busy=False)
-        trains = is_training(look.observation, look.history)
-        return with_learned_stalls(look, first, Phase.UNKNOWN) if trains else None, Phase.UNKNOWN
-    usual = usual_without_stalls(look)
+        trains = is_training(inputs.observation, inputs.history)
+        return with_learned_stalls(inputs, first, Phase.UNKNOWN) if trains else None, Phase.UNKNOWN
+    usual = usual_without_stalls(inputs)
     limits = (
-        (with_learned_stalls(look, limit_for(phase, monitor, usual, first_step_done=done), phase), phase)
-        for phase, done in sorted({(item.phase, look.first_step_done(item)) for item in workers})
+        (with_learned_stalls(inputs, limit_for(phase, monitor, usual, first_step_done=done), phase), phase)
+        for phase, done in sorted({(item.phase, inputs.first_step_done(item)) for item in workers})
     )
     return max(limits, key=lambda item: item[0].seconds)
 
 
-def _reported(look: Look, live: tuple[Placed, ...]) -> Standstill:
+def _reported(inputs: JudgeInput, live: tuple[Placed, ...]) -> Standstill:
     behind = _behind(live)
     suspects = _suspects(
-        behind, all_are=len(behind) == len(live), waits_spin=look.config.job.gpus_per_node > 0
+        behind, all_are=len(behind) == len(live), waits_spin=inputs.config.job.gpus_per_node > 0
     )
     # Of those at the same place, the last to come there is the run's newest progress: the others wait for it.
     worker = min((item for _, item in behind), key=lambda item: item.idle_s)
     stopped = worker.os_state in _STOPPED
     limit = limit_for(
         worker.phase,
-        look.config.monitor,
-        usual_without_stalls(look),
-        first_step_done=look.first_step_done(worker),
+        inputs.config.monitor,
+        usual_without_stalls(inputs),
+        first_step_done=inputs.first_step_done(worker),
         stopped=stopped,
     )
-    suspected = look.config.monitor.grace_s and not stopped
+    suspected = inputs.config.monitor.grace_s and not stopped
     return Standstill(
         suspects=suspects[:MOST_SUSPECTS],
         worker=worker,
@@ -332,16 +345,16 @@ def _reported(look: Look, live: tuple[Placed, ...]) -> Standstill:
         idle_s=worker.idle_s,
         still_s=min(standstill(item) for _, item in suspects),
         timeout=longer_if_busy(limit, (item for _, item in suspects)),
-        stall=with_learned_stalls(look, limit, worker.phase) if suspected else None,
+        stall=with_learned_stalls(inputs, limit, worker.phase) if suspected else None,
         learned_as=worker.phase,
     )
 
 
-def _present(look: Look) -> list[NodeSeen]:
-    return [seen for seen in look.member_nodes if not seen.left]
+def _present(inputs: JudgeInput) -> list[NodeSeen]:
+    return [seen for seen in inputs.member_nodes if not seen.left]
 
 
-def _may_explain(seen: NodeSeen, worker: WorkerBeat, beat_s: float) -> bool:
+def _may_explain(seen: NodeSeen, worker: WorkerHeartbeat, beat_s: float) -> bool:
     """Whether a node fell silent while the worker stood still: what stopped the node may have stopped the rank."""
     return seen.silent_s > max(2 * beat_s, worker.idle_s / 2)
 
@@ -368,27 +381,27 @@ def _suspects(behind: list[Placed], *, all_are: bool, waits_spin: bool) -> list[
     return sorted(behind, key=lambda pair: (-pair[1].idle_s, pair[1].rank))
 
 
-def _hung(look: Look, found: Standstill, limit: Limit) -> Verdict:
+def _hung(inputs: JudgeInput, found: Standstill, limit: Limit) -> Verdict:
     if is_stopped(found.suspects[0][1]):  # no setting would help
-        return _verdict(look, found, limit)
+        return _verdict(inputs, found, limit)
     setting = f"monitor.{limit.setting}"
-    verdict = _verdict(look, found, limit, Message("stall.setting", setting=setting))
-    evidence = stall_evidence(look.history)
+    verdict = _verdict(inputs, found, limit, Message("stall.setting", setting=setting))
+    evidence = stall_evidence(inputs.history)
     if evidence and evidence.loading and knows_step(found.worker) and verdict.step > 0:
         verdict = replace(verdict, signature=LOADER_HANG)
     return replace(verdict, limits={**verdict.limits, "setting": setting})
 
 
-def _mismatched(look: Look, found: Standstill, limit: Limit, calls: str) -> Verdict:
-    verdict = _verdict(look, found, limit)
+def _mismatched(inputs: JudgeInput, found: Standstill, limit: Limit, calls: str) -> Verdict:
+    verdict = _verdict(inputs, found, limit)
     reason = Message("stall.mismatch", stall=verdict.reason, calls=calls)
     signature = verdict.signature or "hang|mismatch"  # the program's fault in any phase
     limits = {**verdict.limits, "mismatch": True, "calls": str(calls)}
     return replace(verdict, reason=reason, signature=signature, limits=limits)
 
 
-def _stalled(look: Look, found: Standstill, limit: Limit, end: Deadline) -> Verdict:
-    verdict = _verdict(look, found, limit, Message("stall.working") if end.working else "")
+def _stalled(inputs: JudgeInput, found: Standstill, limit: Limit, end: Deadline) -> Verdict:
+    verdict = _verdict(inputs, found, limit, Message("stall.working") if end.working else "")
     setting = f"monitor.{end.limit.setting}"
     return replace(
         verdict,
@@ -401,15 +414,15 @@ def _stalled(look: Look, found: Standstill, limit: Limit, end: Deadline) -> Verd
             "hang_s": end.limit.seconds,
             "setting": setting,
             "working": end.working,
-            "starting": not look.first_step_done(found.worker),
+            "starting": not inputs.first_step_done(found.worker),
             "learned_as": found.learned_as.word,
-            "usual": dict(look.observation.usual),
+            "usual": dict(inputs.observation.usual),
             **({"waiting": True} if found.waiting else {}),
         },
     )
 
 
-def _reason(look: Look, found: Standstill, limit: Limit, remark: str) -> str:
+def _reason(inputs: JudgeInput, found: Standstill, limit: Limit, remark: str) -> str:
     suspects, worker = found.suspects, found.worker
     state = suspects[0][1].os_state
     details = [
@@ -419,7 +432,7 @@ def _reason(look: Look, found: Standstill, limit: Limit, remark: str) -> str:
         Message("detect.process_busy") if limit.busy else "",
         remark,
     ]
-    live = sum(not item.stand_in for _, item in look.live_workers)
+    live = sum(not item.stand_in for _, item in inputs.live_workers)
     who = describe(suspects, everywhere=found.everywhere and bool(rank_numbers(suspects)), live=live)
     if worker.phase is Phase.UNKNOWN or not knows_step(worker):
         details = [*phase_and_step(worker), *details]
@@ -434,32 +447,35 @@ def _reason(look: Look, found: Standstill, limit: Limit, remark: str) -> str:
     )
 
 
-def _verdict(look: Look, found: Standstill, limit: Limit, remark: str = "") -> Verdict:
+def _verdict(inputs: JudgeInput, found: Standstill, limit: Limit, remark: str = "") -> Verdict:
     suspects, worker, everywhere = found.suspects, found.worker, found.everywhere
     ranks, state = rank_numbers(suspects), suspects[0][1].os_state
     # A stall at start-up or in a save is the node's or the storage's often enough, and a stop comes from outside.
     own = (
-        worker.phase.in_step and knows_step(worker) and look.first_step_done(worker) and state not in _STOPPED
+        worker.phase.in_step
+        and knows_step(worker)
+        and inputs.first_step_done(worker)
+        and state not in _STOPPED
     )
     place = "everywhere" if everywhere or not ranks else f"rank {ranks[0]}"
     return Verdict(
         kind=VerdictKind.HUNG,
-        reason=_reason(look, found, limit, remark),
+        reason=_reason(inputs, found, limit, remark),
         cause=Cause.HANG,
         suspects=ranks,
         nodes=() if everywhere else tuple(dict.fromkeys(node.node for node, _ in suspects)),
-        step=worker.step if knows_step(worker) else max(0, look.observation.step),
+        step=worker.step if knows_step(worker) else max(0, inputs.observation.step),
         signature=f"hang|{worker.phase.word}|{place}" if own else "",
         detected_s=worker.idle_s + suspects[0][0].silent_s,
         limits={
-            **position_facts(look, worker),
+            **position_facts(inputs, worker),
             "idle_s": worker.idle_s,
             "os_state": state,
             "busy": worker.busy,
             "quiet_s": worker.quiet_s,
             "everywhere": everywhere,
-            "watched_s": look.observation.watched_s,
-            "grace_s": look.config.monitor.grace_s,
+            "watched_s": inputs.observation.watched_s,
+            "grace_s": inputs.config.monitor.grace_s,
             **limit.facts(),
         },
     )

@@ -11,7 +11,7 @@ from ciuic.messages import Message, join
 from ciuic.states import Cause, ExitCode
 from ciuic.supervisor.core.detect.causes import End
 from ciuic.supervisor.core.detect.worker_output import sample_window
-from ciuic.supervisor.core.model.context import Look, some
+from ciuic.supervisor.core.model.context import JudgeInput, some
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.replay import KEY, Answer, answer_of, faulty_nodes, open_replay
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -42,13 +42,13 @@ def next_answer(
     return Answer.DATA if same_data else Answer.AGAIN
 
 
-def with_evidence(look: Look, verdict: Verdict, end: End) -> Verdict:
+def with_evidence(inputs: JudgeInput, verdict: Verdict, end: End) -> Verdict:
     """The verdict on a crash, made exact if the trainer has reported what it found out about its results."""
     reports = Report.find_all(end.exception_text) if end.code == ExitCode.NUMERICS else ()
     if not reports:
         return verdict
     report, window = reports[-1], sample_window((end.exception_text,))
-    nodes = _nodes(report, look.members, look.config.job.ranks_per_node)
+    nodes = _nodes(report, inputs.members, inputs.config.job.ranks_per_node)
     if report.kind in WRONG:
         return replace(
             verdict,
@@ -60,34 +60,37 @@ def with_evidence(look: Look, verdict: Verdict, end: End) -> Verdict:
             signature="",
             limits={**verdict.limits, KEY: Answer.MISMATCH, "verified": report.verified},
         )
-    dropping = look.config.numerics.on_nan != "roll-back"
+    dropping = inputs.config.numerics.on_nan != "roll-back"
     if window is None or (dropping and report.kind not in NOT_THE_DATA):
         return verdict
-    return _after_nan(look, verdict, report, nodes, window)
+    return _after_nan(inputs, verdict, report, nodes, window)
 
 
 def _after_nan(
-    look: Look, verdict: Verdict, report: Report, nodes: tuple[str, ...], window: tuple[int, int]
+    inputs: JudgeInput, verdict: Verdict, report: Report, nodes: tuple[str, ...], window: tuple[int, int]
 ) -> Verdict:
     samples = {"first_sample": window[0], "end_sample": window[1]}
-    last, before = look.history.replayed, open_replay(look.history)
-    if last and (last.attempt, last.generation) == (look.observation.attempt, look.observation.generation):
+    last, before = inputs.history.replayed, open_replay(inputs.history)
+    if last and (last.attempt, last.generation) == (
+        inputs.observation.attempt,
+        inputs.observation.generation,
+    ):
         return replace(
             verdict, reason=last.reason, suspects=last.suspects, nodes=last.nodes, limits=last.limits
         )
     same_data = before is not None and before.limits["first_sample"] == window[0]
     if before and not same_data and (report.step > before.limits["failed_step"] or _moved(before, nodes)):
         before = None  # a later step, or another node: a new failure
-    moved = before is not None and _moved(before, look.members)
-    saved, resumed = look.observation.checkpoint, look.observation.resume_step or 0
+    moved = before is not None and _moved(before, inputs.members)
+    saved, resumed = inputs.observation.checkpoint, inputs.observation.resume_step or 0
     older = saved.up_to(resumed - 1) if saved else None
     answer = next_answer(
         answer_of(before) if before else "",
         report.kind,
         same_data=same_data,
         moved=moved,
-        spare=0 < len(nodes) <= _spares(look),
-        located=bool(nodes) and 0 < len(report.ranks) < look.expected,
+        spare=0 < len(nodes) <= _spares(inputs),
+        located=bool(nodes) and 0 < len(report.ranks) < inputs.expected,
         older=older is not None,
     )
     if last and (answer_of(last), last.step, report.kind) == (Answer.DATA, verdict.step, Kind.FOLLOWS_DATA):
@@ -151,11 +154,11 @@ def _moved(failure: Judged, members: Sequence[str]) -> bool:
     return bool(failure.limits["origin"]) and set(failure.limits["origin"]).isdisjoint(members)
 
 
-def _spares(look: Look) -> int:
-    used = look.member_set | faulty_nodes(look.history, look.observation.attempt)
+def _spares(inputs: JudgeInput) -> int:
+    used = inputs.member_set | faulty_nodes(inputs.history, inputs.observation.attempt)
     return sum(
         seen.node not in used and beat.done_code is None and not beat.gpu_faults and seen.alive is not False
-        for seen, beat in look.observation.agents
+        for seen, beat in inputs.observation.agents
     )
 
 

@@ -15,7 +15,7 @@ from ciuic.supervisor.core.detect.completion import with_exited_rank, with_total
 from ciuic.supervisor.core.detect.disk import full_disk
 from ciuic.supervisor.core.detect.divergence import judge_numbers
 from ciuic.supervisor.core.detect.exits import WELL, ends, judge_ends
-from ciuic.supervisor.core.detect.gpus import _judge_drain, judge_gpus
+from ciuic.supervisor.core.detect.gpus import judge_drain, judge_gpus
 from ciuic.supervisor.core.detect.hang import judge_hang
 from ciuic.supervisor.core.detect.interruptions import confirmed, judge_suspended
 from ciuic.supervisor.core.detect.log_causes import with_logs
@@ -29,7 +29,7 @@ from ciuic.supervisor.core.detect.nodes import (
     judge_taken,
 )
 from ciuic.supervisor.core.detect.non_finite import judge_non_finite, qualified
-from ciuic.supervisor.core.detect.silence import _is_exiting, judge_quiet
+from ciuic.supervisor.core.detect.silence import is_exiting, judge_quiet
 from ciuic.supervisor.core.detect.slurm_output import explain_job, node_by_number
 from ciuic.supervisor.core.detect.stopped import judge_stopped
 from ciuic.supervisor.core.detect.straggler import judge_slow
@@ -41,7 +41,7 @@ from ciuic.supervisor.core.messages.labels import cause_label, label
 from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.context import (
-    Look,
+    JudgeInput,
     distinct_workers,
     is_training,
     rank_count,
@@ -67,19 +67,19 @@ _WHY_ENDED: Mapping[JobState, tuple[Cause, str]] = MappingProxyType(
 
 def judge(observation: Observation, history: History, config: RunConfig, now: float) -> Verdict:
     """The verdict on this look. Total: some rule always matches."""
-    look = Look(observation=observation, history=history, config=config, now=now)
+    inputs = JudgeInput(observation=observation, history=history, config=config, now=now)
     for rule in RULES:
-        verdict = rule(look)
+        verdict = rule(inputs)
         if verdict is not None:
-            verdict = with_exited_rank(look, with_logs(qualified(verdict, observation), observation))
-            verdict = with_batch(look, with_precaution(look, _after_load(look, verdict)))
-            return with_unwatched(look, confirmed(look, with_total(look, verdict)))
-    return with_unwatched(look, _healthy(look))
+            verdict = with_exited_rank(inputs, with_logs(qualified(verdict, observation), observation))
+            verdict = with_batch(inputs, with_precaution(inputs, _after_load(inputs, verdict)))
+            return with_unwatched(inputs, confirmed(inputs, with_total(inputs, verdict)))
+    return with_unwatched(inputs, _healthy(inputs))
 
 
-def _after_load(look: Look, verdict: Verdict) -> Verdict:
+def _after_load(inputs: JudgeInput, verdict: Verdict) -> Verdict:
     """The records of a script's loads and saves say more than its exit, as when the loaded state differs."""
-    facts, control = look.observation.resume, look.observation.control
+    facts, control = inputs.observation.resume, inputs.observation.control
     if facts is None or verdict.kind not in {VerdictKind.CRASHED, VerdictKind.REFUSED, VerdictKind.HUNG}:
         return verdict
     loaded = replace(verdict, cause=Cause.CHECKPOINT, nodes=())
@@ -88,7 +88,7 @@ def _after_load(look: Look, verdict: Verdict) -> Verdict:
             "resume.not_loaded", checkpoint=facts.behind.path, names=one_line(facts.behind.reason)
         )
         return replace(loaded, reason=reason, entry="ciuic-not-loaded")
-    if no_room := full_disk(look, verdict):
+    if no_room := full_disk(inputs, verdict):
         full = join([no_room, verdict.reason])
         return replace(verdict, cause=Cause.DISK_FULL, reason=full, entry="disk-full", nodes=())
     if facts.rejected is None:
@@ -101,21 +101,21 @@ def _after_load(look: Look, verdict: Verdict) -> Verdict:
     return replace(loaded, reason=reason, entry="snapshot-rejected", signature="", limits=limits)
 
 
-def _unreadable(look: Look) -> Verdict | None:
+def _unreadable(inputs: JudgeInput) -> Verdict | None:
     """Without control.json we do not even know what we look at."""
-    observation = look.observation
+    observation = inputs.observation
     if observation.control is not None and observation.attempt > 0:
         return None
-    begun = any(attempt.submitted_at is not None for attempt in look.history.attempts)
+    begun = any(attempt.submitted_at is not None for attempt in inputs.history.attempts)
     if observation.problems or begun:
         said = join(observation.problems[:3]) or Message("detect.no_control")
         return Verdict(kind=VerdictKind.UNKNOWN, reason=Message("detect.unreadable", reason=said))
     return None
 
 
-def _not_submitted(look: Look) -> Verdict | None:
+def _not_submitted(inputs: JudgeInput) -> Verdict | None:
     """Nothing can run before an attempt was handed in."""
-    newest = look.history.newest
+    newest = inputs.history.newest
     if newest is None:
         return Verdict(kind=VerdictKind.PENDING, reason=Message("detect.no_attempt"))
     if newest.submitted_at is None and newest.ended is None:
@@ -124,51 +124,51 @@ def _not_submitted(look: Look) -> Verdict | None:
     return None
 
 
-def _overtaken(look: Look) -> Verdict | None:
+def _overtaken(inputs: JudgeInput) -> Verdict | None:
     """A newer generation was ordered and control.json does not say so yet: the old one is no longer judged."""
-    attempt, generation = look.history.at
-    if (attempt, generation) <= (look.observation.attempt, look.observation.generation):
+    attempt, generation = inputs.history.at
+    if (attempt, generation) <= (inputs.observation.attempt, inputs.observation.generation):
         return None
     what = Message("detect.restart_requested", generation=generation, attempt=attempt)
     return Verdict(kind=VerdictKind.STARTING, reason=what)
 
 
-def _job_ended(look: Look) -> Verdict | None:
+def _job_ended(inputs: JudgeInput) -> Verdict | None:
     """The queue is sure that the job is over, and the workers' ends did not say why."""
-    if not look.job_over:
+    if not inputs.job_over:
         return None
-    job = look.observation.job
+    job = inputs.observation.job
     said = aside(Message("detect.job_state", state=label("job", job.state)), job.reason)
-    if look.ending or look.pausing:  # ordered, so no failure: it has no cause
+    if inputs.ending or inputs.pausing:  # ordered, so no failure: it has no cause
         if job.state is JobState.ENDED_FAILED:  # the exit code of agents that were told to stop
-            return _ended(look, Cause.NONE, Message("timeline.job_ended_as_requested"))
-        return _ended(look, Cause.NONE, Message("detect.ended_on_request", job=said))
+            return _ended(inputs, Cause.NONE, Message("timeline.job_ended_as_requested"))
+        return _ended(inputs, Cause.NONE, Message("detect.ended_on_request", job=said))
     if job.state is JobState.ENDED_CANCELLED:
         # Not ours, so a person's (without accounting nobody can tell more): final.
         return Verdict(
             kind=VerdictKind.CANCELLED,
             reason=because(Message("detect.cancelled"), said),
             cause=Cause.CANCELLED,
-            step=look.observation.step,
+            step=inputs.observation.step,
         )
     known = _WHY_ENDED.get(job.state)
     if known is None:
-        return _ended_unexplained(look, said)
-    return replace(_ended(look, known[0], Message(known[1], job=said)), nodes=job.dead)
+        return _ended_unexplained(inputs, said)
+    return replace(_ended(inputs, known[0], Message(known[1], job=said)), nodes=job.dead)
 
 
-def _ended_unexplained(look: Look, said: str) -> Verdict:
+def _ended_unexplained(inputs: JudgeInput, said: str) -> Verdict:
     """No exit record tells more. Before any agent came it was the launch."""
-    observation = look.observation
+    observation = inputs.observation
     if observation.job.failed:
-        verdict = _ended(look, Cause.LAUNCH, Message("detect.launch_failed", job=said))
+        verdict = _ended(inputs, Cause.LAUNCH, Message("detect.launch_failed", job=said))
         return replace(verdict, nodes=observation.job.failed)
-    if look.history.target_steps and observation.step >= look.history.target_steps > 0:
+    if inputs.history.target_steps and observation.step >= inputs.history.target_steps > 0:
         exits = {worker.exit_code for _, worker in observation.workers}
         if observation.job.state is JobState.ENDED_OK and exits <= {0, None}:
             reason = Message("detect.job_completed", step=observation.step, job=said)
             return Verdict(kind=VerdictKind.COMPLETED, reason=reason, step=observation.step)
-    told = explain_job(observation.job_lines, look.lost_before)
+    told = explain_job(observation.job_lines, inputs.lost_before)
     if told is not None:
         words = one_line(told.text)
         by_number = node_by_number(observation.job_lines, observation.job.nodes)
@@ -177,7 +177,7 @@ def _ended_unexplained(look: Look, said: str) -> Verdict:
         if nodes:
             cause = Message("detect.cause_on", cause=cause, nodes=some(nodes))
         verdict = _ended(
-            look, told.cause, Message("detect.slurm_reported", cause=cause, line=words, job=said)
+            inputs, told.cause, Message("detect.slurm_reported", cause=cause, line=words, job=said)
         )
         lines = observation.job_output or observation.job_lines
         return replace(verdict, nodes=nodes, lines=lines, entry=told.entry.name)
@@ -185,58 +185,58 @@ def _ended_unexplained(look: Look, said: str) -> Verdict:
         seen.node for seen, beat in observation.agents if seen.alive is False and beat.done_code is None
     )
     if dead:  # they had no time to say why: killed, or their machine went down
-        return _ended(look, Cause.NODE_FAILURE, Message("detect.agent_died", nodes=some(dead), job=said))
+        return _ended(inputs, Cause.NODE_FAILURE, Message("detect.agent_died", nodes=some(dead), job=said))
     if not observation.agents and not observation.exits:
         reason, lines = Message("detect.ended_before_agents", job=said), observation.job_output
         if observation.job.exit == _OUTPUT_NOT_OPENED:
             reason = Message("timeline.output_not_opened")
         elif lines:
             reason = Message("interruptions.job_output", reason=reason, line=lines[-1])
-        return replace(_ended(look, Cause.LAUNCH, reason), lines=lines)
-    return _ended(look, Cause.UNEXPLAINED, Message("detect.ended_unexplained", job=said))
+        return replace(_ended(inputs, Cause.LAUNCH, reason), lines=lines)
+    return _ended(inputs, Cause.UNEXPLAINED, Message("detect.ended_unexplained", job=said))
 
 
-def _ended(look: Look, cause: Cause, reason: str) -> Verdict:
+def _ended(inputs: JudgeInput, cause: Cause, reason: str) -> Verdict:
     """Detected so late at least: no agent was left to tell when, but since then no beat has moved."""
-    observation = look.observation
+    observation = inputs.observation
     silent = [seen.silent_s for seen, _ in observation.agents]
     return Verdict(
         kind=VerdictKind.ENDED,
-        reason=join([reason, look.reached], "comma"),
+        reason=join([reason, inputs.reached], "comma"),
         cause=cause,
         step=observation.step,
         detected_s=min(silent, default=0.0),
-        limits={"job_state": look.observation.job.state, "job_age_s": look.observation.job.age_s},
+        limits={"job_state": inputs.observation.job.state, "job_age_s": inputs.observation.job.age_s},
     )
 
 
-def _waiting_for_nodes(look: Look) -> Verdict | None:
+def _waiting_for_nodes(inputs: JudgeInput) -> Verdict | None:
     """A platform starts its nodes one by one."""
-    job = look.observation.job
-    waiting = executor_of(look.config.job).nodes_join and job.state is JobState.PENDING
+    job = inputs.observation.job
+    waiting = executor_of(inputs.config.job).nodes_join and job.state is JobState.PENDING
     return Verdict(kind=VerdictKind.PENDING, reason=job.reason) if waiting else None
 
 
-def _requeued(look: Look) -> Verdict | None:
+def _requeued(inputs: JudgeInput) -> Verdict | None:
     """The job has run, and is pending again: requeued by an administrator or by preemption, against our wish.
 
     Its agents are gone, and those of its next start will refuse the attempt (rule 5): it can only be replaced.
     """
-    job = look.observation.job
-    ours = look.observation.agents
-    if job.state not in {JobState.PENDING, JobState.HELD} or not ours or look.beating or look.ending:
+    job = inputs.observation.job
+    ours = inputs.observation.agents
+    if job.state not in {JobState.PENDING, JobState.HELD} or not ours or inputs.beating or inputs.ending:
         return None
     if min(seen.silent_s for seen, _ in ours) <= job.age_s:
         return None  # the answer may be older than the agents
-    return _ended(look, Cause.PREEMPTED, aside(Message("detect.requeued", job=job.job_id), job.reason))
+    return _ended(inputs, Cause.PREEMPTED, aside(Message("detect.requeued", job=job.job_id), job.reason))
 
 
-def _waiting_in_queue(look: Look) -> Verdict | None:
+def _waiting_in_queue(inputs: JudgeInput) -> Verdict | None:
     """A job that has not started can be late for years: that is the queue's business."""
-    job = look.observation.job
-    if look.beating or job.state not in {JobState.PENDING, JobState.HELD}:
+    job = inputs.observation.job
+    if inputs.beating or job.state not in {JobState.PENDING, JobState.HELD}:
         return None
-    if not executor_of(look.config.job).scheduler:  # there is no queue
+    if not executor_of(inputs.config.job).scheduler:  # there is no queue
         return Verdict(
             kind=VerdictKind.PENDING,
             reason=Message(
@@ -249,54 +249,54 @@ def _waiting_in_queue(look: Look) -> Verdict | None:
     return Verdict(kind=VerdictKind.PENDING, reason=aside(Message(code, job=job.job_id or "?"), job.reason))
 
 
-def _starting(look: Look) -> Verdict | None:
+def _starting(inputs: JudgeInput) -> Verdict | None:
     """Until every worker has finished its first step of this generation."""
-    observation = look.observation
+    observation = inputs.observation
     kinds = distinct_workers(observation)
     watched = witnesses(kinds)
-    exact = can(observation, look.config, Capability.FULL_PROGRESS)
+    exact = can(observation, inputs.config, Capability.FULL_PROGRESS)
     signals = exact or any(map(has_signal, watched))
-    all_there = look.launched or 0 < look.expected <= worker_count(observation)
+    all_there = inputs.launched or 0 < inputs.expected <= worker_count(observation)
     begun = (
-        sum(map(look.first_step_done, watched)) == len(kinds)
+        sum(map(inputs.first_step_done, watched)) == len(kinds)
         if exact
-        else is_training(observation, look.history)
+        else is_training(observation, inputs.history)
     )
     if all_there and begun:
-        return None if signals else _running(look)
+        return None if signals else _running(inputs)
     workers = observation.workers
     watched = witnesses(worker for _, worker in workers)
     if not workers:
-        there = len(look.beating)
+        there = len(inputs.beating)
         reason = Message(
-            "detect.agents_up", count=there, total=look.config.job.nodes + look.config.job.spare_nodes
+            "detect.agents_up", count=there, total=inputs.config.job.nodes + inputs.config.job.spare_nodes
         )
-    elif signals and look.step_known:
-        done = sum(map(look.first_step_done, watched))
-        reason = Message("detect.first_step", count=done, total=max(look.expected, len(watched)))
+    elif signals and inputs.step_known:
+        done = sum(map(inputs.first_step_done, watched))
+        reason = Message("detect.first_step", count=done, total=max(inputs.expected, len(watched)))
     else:
-        reason = Message("signals.starting", running=_who_runs(look))
+        reason = Message("signals.starting", running=_who_runs(inputs))
     limits = {}
-    if workers and look.measurable:
+    if workers and inputs.measurable:
         first = watched[0]
-        limit = limit_for(first.phase, look.config.monitor, observation.usual, first_step_done=False)
+        limit = limit_for(first.phase, inputs.config.monitor, observation.usual, first_step_done=False)
         limits = {"phase": first.phase.word, **limit.facts()}
     return Verdict(kind=VerdictKind.STARTING, reason=reason, step=observation.step, limits=limits)
 
 
-def _who_runs(look: Look) -> str:
-    count = rank_count(look.observation)
+def _who_runs(inputs: JudgeInput) -> str:
+    count = rank_count(inputs.observation)
     return Message("signals.ranks_run", count=count) if count else Message("signals.command_runs")
 
 
-def _running(look: Look) -> Verdict:
+def _running(inputs: JudgeInput) -> Verdict:
     """A custom script without a progress signal: it has none, or its training is over and it goes on."""
-    step, count = look.observation.step, rank_count(look.observation)
-    counted = look.generation is not None and look.generation.resume_step is not None
-    if look.step_known or (counted and not count):
-        reason = Message("signals.after_training", running=_who_runs(look))
-    elif look.observation.resume and look.observation.resume.framework:  # a save overtook the heartbeat
-        reason = Message("signals.starting", running=_who_runs(look))
+    step, count = inputs.observation.step, rank_count(inputs.observation)
+    counted = inputs.generation is not None and inputs.generation.resume_step is not None
+    if inputs.step_known or (counted and not count):
+        reason = Message("signals.after_training", running=_who_runs(inputs))
+    elif inputs.observation.resume and inputs.observation.resume.framework:  # a save overtook the heartbeat
+        reason = Message("signals.starting", running=_who_runs(inputs))
     elif count:
         reason = Message("detect.no_progress_reports", count=count)
     else:
@@ -304,27 +304,27 @@ def _running(look: Look) -> Verdict:
     return Verdict(kind=VerdictKind.HEALTHY, reason=reason, step=step)
 
 
-def _healthy(look: Look) -> Verdict:
-    step = look.observation.step
-    still = [seen for seen in look.member_nodes if seen.beat and not (seen.moved or seen.alive)]
+def _healthy(inputs: JudgeInput) -> Verdict:
+    step = inputs.observation.step
+    still = [seen for seen in inputs.member_nodes if seen.beat and not (seen.moved or seen.alive)]
     if still:  # what was there before we came may be a dead node's last word
         silent_s = min(seen.silent_s for seen in still)
         names = some(tuple(seen.node for seen in still))
         reason = Message("detect.heartbeat_unconfirmed", nodes=names, silent_s=silent_s)
         return Verdict(kind=VerdictKind.UNKNOWN, reason=reason, step=step, detected_s=silent_s)
-    target = look.history.target_steps
+    target = inputs.history.target_steps
     code = "detect.training_to_target" if target else "detect.training"
-    count = rank_count(look.observation)
-    training = None if look.step_known else training_of(look.observation)
+    count = rank_count(inputs.observation)
+    training = None if inputs.step_known else training_of(inputs.observation)
     counted = training.counted if training else 0
     reason = Message(code, count=count, step=counted or step, target=target)
-    if not (look.step_known or counted):
+    if not (inputs.step_known or counted):
         reason = Message("signals.active", count=max(1, count))
     elif not count:
         reason = Message("signals.command_trains", step=counted or step)
-    if not can(look.observation, look.config, Capability.FULL_PROGRESS) and _is_exiting(look):
+    if not can(inputs.observation, inputs.config, Capability.FULL_PROGRESS) and is_exiting(inputs):
         reason = Message("completion.exiting")
-    ended = [item for item in ends(look) if item.code not in WELL]
+    ended = [item for item in ends(inputs) if item.code not in WELL]
     if ended and ended[0].stand_in:
         reason = Message("signals.exit_pending", node=ended[0].node)
     elif ended:
@@ -332,7 +332,7 @@ def _healthy(look: Look) -> Verdict:
     return Verdict(kind=VerdictKind.HEALTHY, reason=reason, step=step)
 
 
-RULES: tuple[Callable[[Look], Verdict | None], ...] = (
+RULES: tuple[Callable[[JudgeInput], Verdict | None], ...] = (
     _unreadable,  # we do not know what we look at
     _not_submitted,  # nothing can run yet
     _overtaken,  # an intent without its effect: it is finished first, the old generation is history
@@ -349,7 +349,7 @@ RULES: tuple[Callable[[Look], Verdict | None], ...] = (
     judge_lost,  # a dead agent explains every standstill that follows from it
     judge_problems,  # from here on, absence is evidence: not when something could not be read
     judge_silence,  # all silent: the file system or our own eyes, not two hundred nodes
-    _judge_drain,
+    judge_drain,
     judge_warm_start,
     judge_hang,
     judge_stopped,

@@ -7,14 +7,14 @@ from ciuic.formats.journal.warnings import Warned
 from ciuic.messages import Message
 from ciuic.states import Cause
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 
 TOPIC = "kills"
 _TIMES = 3
 
 
-def kill_warnings(look: Look) -> Iterator[Warned]:
-    last = [item.verdict for item in look.history.failures[-_TIMES:]]
+def kill_warnings(inputs: JudgeInput) -> Iterator[Warned]:
+    last = [item.verdict for item in inputs.history.failures[-_TIMES:]]
     kills = [it for it in last if it.cause == Cause.SIGNAL and it.limits.get("exit_code") == -signal.SIGKILL]
     places = {(item.step, item.limits.get("phase")) for item in kills}
     if len(kills) == _TIMES and len(places) == 1 and kills[0].step > 0:

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from ciuic.formats.journal.warnings import Warned
 from ciuic.messages import Message, join
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 
 
-def loss_jumps(look: Look) -> Iterator[Warned]:
-    for jump in look.observation.jumps:
+def loss_jumps(inputs: JudgeInput) -> Iterator[Warned]:
+    for jump in inputs.observation.jumps:
         what = Message("loss_jump.jumped", step=jump.since, usual=jump.usual, high=jump.high)
         kept = Message("loss_jump.kept", step=jump.step, path=jump.kept)
         yield Warned(

@@ -6,7 +6,7 @@ from ciuic.formats.journal.warnings import Warned
 from ciuic.formats.protocol.memory import MEMORY, MemoryReport
 from ciuic.messages import Message
 from ciuic.supervisor.core.messages.truncate import duration
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.observation import Observation
 
 _SLACK = 1.5  # so that a warning does not come and go when the limit and the end are close together
@@ -20,11 +20,11 @@ def threatened(observation: Observation, slack: float = 1.0) -> dict[str, Memory
     return {node: it for node, it in found.items() if "forecast" in it and it["forecast"]["left_s"] < ends_s}
 
 
-def memory_warning(look: Look) -> Iterator[Warned]:
+def memory_warning(inputs: JudgeInput) -> Iterator[Warned]:
     """One for the run, about the node that has the least time."""
-    slack = _SLACK if MEMORY in look.history.warnings else 1.0
-    found = {node: item["forecast"] for node, item in threatened(look.observation, slack).items()}
-    if found and not look.job_over:
+    slack = _SLACK if MEMORY in inputs.history.warnings else 1.0
+    found = {node: item["forecast"] for node, item in threatened(inputs.observation, slack).items()}
+    if found and not inputs.job_over:
         node, first = min(found.items(), key=lambda pair: pair[1]["left_s"])
         reason = Message(
             "host_memory.grows",
@@ -36,5 +36,5 @@ def memory_warning(look: Look) -> Iterator[Warned]:
         )
         more = Message("host_memory.machine") if first["machine"] else Message("host_memory.job")
         yield Warned(topic=MEMORY, reason=reason, advice=Message("host_memory.advice", more=more))
-    elif look.observation.agents:
+    elif inputs.observation.agents:
         yield Warned(topic=MEMORY, reason="")

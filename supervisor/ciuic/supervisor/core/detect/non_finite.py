@@ -7,7 +7,7 @@ from ciuic.formats.protocol.non_finite import AT_THE_END, FAILURE, WEIGHTS, NonF
 from ciuic.messages import Message, join
 from ciuic.states import Cause, ExitCode, VerdictKind
 from ciuic.supervisor.core.detect.causes import End
-from ciuic.supervisor.core.model.context import Look, is_training
+from ciuic.supervisor.core.model.context import JudgeInput, is_training
 from ciuic.supervisor.core.model.observation import Observation, ResumeFacts
 from ciuic.supervisor.core.model.verdict import Verdict
 
@@ -29,18 +29,18 @@ def notice_in(history: History, observation: Observation) -> Notice | None:
     return notice if notice is not None and (notice.seen.attempt, notice.seen.generation) == at else None
 
 
-def judge_non_finite(look: Look) -> Verdict | None:
+def judge_non_finite(inputs: JudgeInput) -> Verdict | None:
     """A warning. Masked batches and fp16 overflows come and go, so after the first only a series gets one."""
-    found, notice = finding_in(look.observation), notice_in(look.history, look.observation)
+    found, notice = finding_in(inputs.observation), notice_in(inputs.history, inputs.observation)
     if found is None or found.fatal:
         return None
     if notice is not None and not (found.lasts or (found.ongoing and notice.over is None)):
         return None
     return Verdict(
         kind=VerdictKind.DIVERGING,
-        reason=describe(found, look.observation),
+        reason=describe(found, inputs.observation),
         cause=Cause.NAN,
-        step=found.step or look.observation.step,
+        step=found.step or inputs.observation.step,
         limits={KEY: found.what, SINCE: found.step, "advice": advice_for(found), "passed": not found.ongoing},
     )
 
@@ -52,15 +52,15 @@ def advice_for(found: NonFinite) -> str:
     return "numerics.fix_lasting" if found.lasts else "numerics.fix_warning"
 
 
-def awaits_other_nodes(look: Look, failed: list[End]) -> bool:
+def awaits_other_nodes(inputs: JudgeInput, failed: list[End]) -> bool:
     """Whether the program has ended with NaN on some nodes, and may still be writing its results on others."""
     if not all(item.exception_text.endswith(AT_THE_END) for item in failed):
         return False
     nodes = {item.node for item in failed}
     return any(
-        worker.exit_code is None and (worker.stand_in or not look.launched)
-        for seen, worker in look.observation.workers
-        if seen.node not in nodes and look.is_fresh(seen)
+        worker.exit_code is None and (worker.stand_in or not inputs.launched)
+        for seen, worker in inputs.observation.workers
+        if seen.node not in nodes and inputs.is_fresh(seen)
     )
 
 

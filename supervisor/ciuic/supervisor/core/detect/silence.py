@@ -6,52 +6,52 @@ from ciuic.messages import Message
 from ciuic.states import Cause, Phase, VerdictKind
 from ciuic.supervisor.core.detect.stall import _inactive_s
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import Look, distinct_workers, output_idle_s
+from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers, output_idle_s
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.progress_sources import has_signal
 from ciuic.supervisor.core.model.training import training_of
 from ciuic.supervisor.core.model.verdict import Verdict
 
 
-def judge_quiet(look: Look) -> Verdict | None:
+def judge_quiet(inputs: JudgeInput) -> Verdict | None:
     """SILENT: neither output nor a checkpoint within `monitor.silence_s`."""
-    observation, limit = look.observation, look.config.monitor.silence_s
-    if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending:
+    observation, limit = inputs.observation, inputs.config.monitor.silence_s
+    if can(inputs.observation, inputs.config, Capability.FULL_PROGRESS) or inputs.ending:
         return None
-    if lingering := _lingering(look):
+    if lingering := _lingering(inputs):
         return lingering
     quiet_s = _quiet_s(observation)
-    if quiet_s is None or not look.live_workers:
+    if quiet_s is None or not inputs.live_workers:
         return None
-    if look.history.newest_checkpoint is not None:
-        quiet_s = min(quiet_s, look.now - look.history.checkpoint_at)
+    if inputs.history.newest_checkpoint is not None:
+        quiet_s = min(quiet_s, inputs.now - inputs.history.checkpoint_at)
     if quiet_s <= limit:
         return None
     return Verdict(
         kind=VerdictKind.SILENT,
         reason=Message("signals.silent", minutes=quiet_s / 60),
         cause=Cause.SILENCE,
-        step=observation.step if look.step_known else -1,
+        step=observation.step if inputs.step_known else -1,
         limits={"silence_s": limit, "quiet_s": quiet_s},
     )
 
 
-def _is_exiting(look: Look) -> bool:
+def is_exiting(inputs: JudgeInput) -> bool:
     """Whether the program's training is over while it still runs."""
-    training = training_of(look.observation)
-    if training is None or not (live := [worker for _, worker in look.live_workers]):
+    training = training_of(inputs.observation)
+    if training is None or not (live := [worker for _, worker in inputs.live_workers]):
         return False
     ended = training.finished and not any(has_signal(item) and item.phase is not Phase.EXIT for item in live)
     return ended or all(worker.phase is Phase.EXIT for worker in live)
 
 
-def _lingering(look: Look) -> Verdict | None:
+def _lingering(inputs: JudgeInput) -> Verdict | None:
     """SILENT: after its training, the program neither exits nor works. An evaluation or an upload may follow it."""
-    training, monitor = training_of(look.observation), look.config.monitor
-    if training is None or not _is_exiting(look):
+    training, monitor = training_of(inputs.observation), inputs.config.monitor
+    if training is None or not is_exiting(inputs):
         return None
-    signs = [output_idle_s(look.observation), training.others_idle_s]
-    signs += [_inactive_s(worker) for _, worker in look.live_workers]
+    signs = [output_idle_s(inputs.observation), training.others_idle_s]
+    signs += [_inactive_s(worker) for _, worker in inputs.live_workers]
     idle_s = min(seconds for seconds in signs if seconds is not None)
     if idle_s <= min(
         monitor.silence_s, max(monitor.hang_floor_s, (monitor.grace_s or monitor.silence_s) / 2)
@@ -70,7 +70,7 @@ def silence_over(history: History, observation: Observation, config: RunConfig, 
     """Whether there was a sign of progress after the warning at `since`."""
     notice = history.notices.get(Cause.SILENCE)
     if notice is not None and notice.seen.limits.get("lingers"):
-        return not _is_exiting(Look(observation=observation, history=history, config=config, now=since))
+        return not is_exiting(JudgeInput(observation=observation, history=history, config=config, now=since))
     quiet_s = _quiet_s(observation)
     signals = any(has_signal(worker) for _, worker in observation.workers)
     wrote = quiet_s is not None and quiet_s <= config.monitor.silence_s

@@ -6,14 +6,14 @@ from dataclasses import dataclass, replace
 from ciuic.formats.journal.events import EvidenceKept, Judged
 from ciuic.formats.journal.history import History
 from ciuic.formats.journal.own_error import LOADER_HANG
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import Cause, Phase
 from ciuic.supervisor.core.detect.timeouts import Limit, ceiling_of, is_busy, usual_of
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.progress_sources import knows_step
 
 GRACE = "hang_grace_s"
-_MARGIN = 2.0  # a stall that ended by itself may recur this much longer without being reported
+MARGIN = 2.0  # a stall that ended by itself may recur this much longer without being reported
 _RECENT_S = 10.0  # agents look for signs of work every few seconds
 _SLOW_PHASES = frozenset({Phase.SAVE, Phase.EVALUATE, Phase.COMPILE})
 
@@ -26,32 +26,32 @@ class Deadline:
     working: bool = False
 
 
-def usual_without_stalls(look: Look) -> Mapping[str, float]:
+def usual_without_stalls(inputs: JudgeInput) -> Mapping[str, float]:
     """Agents report the longest waits, stalls included. A multiple of those would delay acting on proof."""
-    usual, before = look.observation.usual, look.history.usual_before_stalls
-    if look.config.monitor.grace_s:
+    usual, before = inputs.observation.usual, inputs.history.usual_before_stalls
+    if inputs.config.monitor.grace_s:
         usual = {phase: min(seconds, before.get(phase, seconds)) for phase, seconds in usual.items()}
-    load = _load(look)
+    load = _load(inputs)
     return {phase: seconds * load for phase, seconds in usual.items()}
 
 
-def _load(look: Look) -> float:
+def _load(inputs: JudgeInput) -> float:
     """How much longer than at full size a phase may take on fewer nodes: larger shards, perhaps a larger pass."""
-    generation = look.generation
+    generation = inputs.generation
     if generation is None or not generation.reduced:
         return 1.0
-    larger_pass = generation.micro_batch / look.config.batch.micro_batch_size
-    return max(look.config.job.nodes / len(generation.members), larger_pass)
+    larger_pass = generation.micro_batch / inputs.config.batch.micro_batch_size
+    return max(inputs.config.job.nodes / len(generation.members), larger_pass)
 
 
-def with_learned_stalls(look: Look, limit: Limit, phase: Phase) -> Limit:
+def with_learned_stalls(inputs: JudgeInput, limit: Limit, phase: Phase) -> Limit:
     """The limit raised above the longest wait that has ended well. UNKNOWN stands for progress without phases."""
-    stalls = look.history.longest_stalls
+    stalls = inputs.history.longest_stalls
     if phase is Phase.UNKNOWN:
         longest = stalls.get(phase.word, 0.0)
     else:
-        longest = max(usual_of(phase, known) or 0.0 for known in (stalls, look.observation.usual))
-    return replace(limit, seconds=min(limit.ceiling_s, max(limit.seconds, _MARGIN * longest)))
+        longest = max(usual_of(phase, known) or 0.0 for known in (stalls, inputs.observation.usual))
+    return replace(limit, seconds=min(limit.ceiling_s, max(limit.seconds, MARGIN * longest)))
 
 
 def stalled_before(history: History, step: int) -> bool:
@@ -62,7 +62,7 @@ def stalled_before(history: History, step: int) -> bool:
     )
 
 
-def _loader_hang_at(history: History, step: int) -> Judged | None:
+def loader_hang_at(history: History, step: int) -> Judged | None:
     """The newest failure, if it was a hang in the data loader at this step. A user's resume forgets it."""
     last = history.failures[-1].verdict if history.failures else None
     return last if last and (last.signature, last.step) == (LOADER_HANG, step) else None
@@ -80,15 +80,19 @@ def stall_evidence(history: History) -> EvidenceKept | None:
     return history.dumps.get(stall.dump_order) if stall else None
 
 
-def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | None = None) -> Deadline:
+def deadline(
+    inputs: JudgeInput, worker: WorkerHeartbeat, limit: Limit, others_s: float | None = None
+) -> Deadline:
     """The grace period runs from the stall's start or the last sign of work on any rank, up to the ceiling.
 
     A wait in NCCL spins, so ranks that the flight recorder shows waiting are not taken to work. `others_s`: seconds
     since a sign of work from outside the ranks.
     """
-    monitor, evidence = look.config.monitor, stall_evidence(look.history)
+    monitor, evidence = inputs.config.monitor, stall_evidence(inputs.history)
     waiting = frozenset(evidence.waiting if evidence else ())
-    others = [item for _, item in look.live_workers if item.rank not in waiting or _moved_since(item, worker)]
+    others = [
+        item for _, item in inputs.live_workers if item.rank not in waiting or _moved_since(item, worker)
+    ]
     inactive_s = min(map(_inactive_s, others), default=worker.idle_s)
     inactive_s = inactive_s if others_s is None else min(inactive_s, others_s)
     # A rank that saves or evaluates alone may have counted the step in which the others wait for it.
@@ -98,9 +102,11 @@ def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | Non
     )
     seconds = max(limit.seconds, worker.idle_s - inactive_s) + monitor.grace_s
     working = inactive_s < min(_RECENT_S, worker.idle_s / 2)
-    patient = stalled_before(look.history, worker.step) if knows_step(worker) else _hung_last(look.history)
+    patient = (
+        stalled_before(inputs.history, worker.step) if knows_step(worker) else _hung_last(inputs.history)
+    )
     patient |= monitor.hang_grace_s == "auto"  # an idle program may be waiting for a server
-    if _loader_hang_at(look.history, worker.step):
+    if loader_hang_at(inputs.history, worker.step):
         patient = not evidence.loading if evidence else worker.idle_s > seconds  # it ends only on evidence
     if working or seconds >= ceiling.seconds or patient:
         seconds, setting = ceiling.seconds, ceiling.setting
@@ -111,12 +117,12 @@ def deadline(look: Look, worker: WorkerBeat, limit: Limit, others_s: float | Non
     )
 
 
-def _moved_since(rank: WorkerBeat, behind: WorkerBeat) -> bool:
+def _moved_since(rank: WorkerHeartbeat, behind: WorkerHeartbeat) -> bool:
     """Whether the rank has reported progress well into the stall, so that its stacks are out of date."""
     return rank.idle_s < behind.idle_s / 2
 
 
-def _inactive_s(worker: WorkerBeat) -> float:
+def _inactive_s(worker: WorkerHeartbeat) -> float:
     """Seconds since any sign of work. Older heartbeats and stored observations lack `inactive_s`."""
     if worker.os_state == "D" or (worker.inactive_s is None and is_busy(worker)):
         return 0.0

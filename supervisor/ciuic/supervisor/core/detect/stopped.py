@@ -2,7 +2,7 @@
 
 import math
 
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.messages import Message, join
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.detect.suspects import (
@@ -14,30 +14,30 @@ from ciuic.supervisor.core.detect.suspects import (
     rank_numbers,
 )
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import Look, distinct_workers
+from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers
 from ciuic.supervisor.core.model.progress_sources import has_signal, is_frozen, is_stopped
 from ciuic.supervisor.core.model.verdict import Verdict
 
 
-def judge_stopped(look: Look) -> Verdict | None:
+def judge_stopped(inputs: JudgeInput) -> Verdict | None:
     """A stopped process of a custom script is a hang in any phase, with or without a progress signal."""
-    if can(look.observation, look.config, Capability.FULL_PROGRESS) or look.ending:
+    if can(inputs.observation, inputs.config, Capability.FULL_PROGRESS) or inputs.ending:
         return None
-    if not any(map(is_stopped, distinct_workers(look.observation))):
+    if not any(map(is_stopped, distinct_workers(inputs.observation))):
         return None
-    live = look.live_workers
-    stopped = [pair for pair in live if is_stopped(pair[1]) and look.is_fresh(pair[0])]
+    live = inputs.live_workers
+    stopped = [pair for pair in live if is_stopped(pair[1]) and inputs.is_fresh(pair[0])]
     idle_s = min((worker.idle_s for _, worker in live if has_signal(worker)), default=math.inf)
-    floor = look.config.monitor.hang_floor_s
+    floor = inputs.config.monitor.hang_floor_s
     frozen = [pair for pair in stopped if idle_s > floor or is_frozen(pair[1], idle_s)]
     ranks = [pair for pair in frozen if not pair[1].stand_in]
     needed = [pair for pair in ranks if not pair[1].stopped_process]
     suspects = needed or ranks or frozen
     if not suspects:
         return None
-    suspects.sort(key=lambda pair: (-_stopped_s(look, pair[1]), pair[1].rank))
+    suspects.sort(key=lambda pair: (-_stopped_s(inputs, pair[1]), pair[1].rank))
     seen, worker = suspects[0]
-    seconds = _stopped_s(look, worker)
+    seconds = _stopped_s(inputs, worker)
     who = describe(suspects, everywhere=False, live=len(live))
     if worker.stopped_process:
         who = Message("signals.process_of", process=worker.stopped_process, who=who)
@@ -56,10 +56,10 @@ def judge_stopped(look: Look) -> Verdict | None:
         cause=Cause.HANG if hung else Cause.NONE,
         suspects=rank_numbers(suspects[:MOST_SUSPECTS]),
         nodes=tuple(dict.fromkeys(item.node for item, _ in suspects[:MOST_SUSPECTS])),
-        step=worker.step or max(0, look.observation.step),
+        step=worker.step or max(0, inputs.observation.step),
         detected_s=seconds + seen.silent_s,
         limits={
-            **position_facts(look, worker),
+            **position_facts(inputs, worker),
             "idle_s": seconds,
             "os_state": worker.os_state,
             "everywhere": False,
@@ -68,6 +68,6 @@ def judge_stopped(look: Look) -> Verdict | None:
     )
 
 
-def _stopped_s(look: Look, worker: WorkerBeat) -> float:
+def _stopped_s(inputs: JudgeInput, worker: WorkerHeartbeat) -> float:
     """Older heartbeats and stored observations lack `stopped_s`."""
-    return min(worker.idle_s, look.observation.watched_s) if worker.stopped_s is None else worker.stopped_s
+    return min(worker.idle_s, inputs.observation.watched_s) if worker.stopped_s is None else worker.stopped_s

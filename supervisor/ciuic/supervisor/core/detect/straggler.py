@@ -7,7 +7,7 @@ from ciuic.formats.protocol.speed import GROUPS
 from ciuic.messages import Message, join
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.messages.speed import advice, evidence
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.metrics_window import Pace
 from ciuic.supervisor.core.model.speed import Limit, Speed, speed_of
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -16,9 +16,9 @@ _SPREADS = 6.0  # robust standard deviations by which slow steps stand out of th
 _EXPLAINS = 0.15  # a rank to blame loses at least this share of what a step lost
 
 
-def judge_slow(look: Look) -> Verdict | None:
+def judge_slow(inputs: JudgeInput) -> Verdict | None:
     """SLOW while the pace is below usual, TOO_SLOW when the policy gives the node up; None when it is not slow."""
-    observation, monitor = look.observation, look.config.monitor
+    observation, monitor = inputs.observation, inputs.config.monitor
     curve = observation.curve
     at = (observation.attempt, observation.generation)
     if monitor.on_slow == "ignore" or curve is None or curve.pace is None:
@@ -26,14 +26,14 @@ def judge_slow(look: Look) -> Verdict | None:
     if (curve.attempt, curve.generation) != at:
         return None
     pace = curve.pace
-    notice = open_notice(look.history.notices)
+    notice = open_notice(inputs.history.notices)
     usual_s, limit_s = pace.usual_s, slow_limit(pace, monitor.slow_factor)
     if notice is not None:  # the usual pace from before it, and half the way back is not yet fast
         usual_s = _figure(notice.seen.limits, "usual_s", usual_s)
         limit_s = fast_again(notice, pace, monitor.slow_factor)
     if pace.recent_s <= limit_s:
         return None
-    return _slow(look, pace, usual_s, limit_s, notice)
+    return _slow(inputs, pace, usual_s, limit_s, notice)
 
 
 def slow_limit(pace: Pace, factor: float) -> float:
@@ -77,8 +77,8 @@ def _blame(speed: Speed | None, lost_s: float) -> tuple[str, Limit | None]:
     return Message(f"speed.grown_{grown}") if grown else evidence(speed, speed.limit), None
 
 
-def _slow(look: Look, pace: Pace, usual_s: float, limit_s: float, notice: Notice | None) -> Verdict:
-    who, found = _blame(speed_of(look.observation), pace.recent_s - usual_s)
+def _slow(inputs: JudgeInput, pace: Pace, usual_s: float, limit_s: float, notice: Notice | None) -> Verdict:
+    who, found = _blame(speed_of(inputs.observation), pace.recent_s - usual_s)
     ranks = tuple(item.rank for item in found.slow) if found else ()
     nodes = tuple(dict.fromkeys(item.node for item in found.slow)) if found else ()
     figures = {"recent_s": pace.recent_s, "usual_s": usual_s, "limit_s": limit_s}
@@ -87,14 +87,14 @@ def _slow(look: Look, pace: Pace, usual_s: float, limit_s: float, notice: Notice
         if pace.since >= 0
         else Message("detect.slower", **figures)
     )
-    give_up = _gives_way(look, nodes, notice)
+    give_up = _gives_way(inputs, nodes, notice)
     return Verdict(
         kind=VerdictKind.TOO_SLOW if give_up else VerdictKind.SLOW,
         reason=join([join([facts, Message("detect.replaced") if give_up else ""]), who], "sentences"),
         cause=Cause.SLOW,
         suspects=ranks,
         nodes=nodes,
-        step=look.observation.step,
+        step=inputs.observation.step,
         limits={
             **figures,
             "tokens": pace.tokens,
@@ -106,18 +106,18 @@ def _slow(look: Look, pace: Pace, usual_s: float, limit_s: float, notice: Notice
     )
 
 
-def _gives_way(look: Look, nodes: tuple[str, ...], notice: Notice | None) -> bool:
+def _gives_way(inputs: JudgeInput, nodes: tuple[str, ...], notice: Notice | None) -> bool:
     """Whether the policy replaces this node now: slow for long, a spare is there, and little is lost by it."""
-    monitor, observation = look.config.monitor, look.observation
-    if monitor.on_slow != "replace" or notice is None or len(nodes) != 1 or look.pausing or look.ending:
+    monitor, observation = inputs.config.monitor, inputs.observation
+    if monitor.on_slow != "replace" or notice is None or len(nodes) != 1 or inputs.pausing or inputs.ending:
         return False
     if observation.curve is not None and observation.curve.sampled:
         return False
-    if look.now - notice.at < monitor.slow_replace_s or tuple(notice.seen.nodes[:1]) != nodes:
+    if inputs.now - notice.at < monitor.slow_replace_s or tuple(notice.seen.nodes[:1]) != nodes:
         return False
-    spares = [seen for seen in look.beating if seen.node not in look.member_set]
-    if look.config.job.min_nodes:  # the agent of a node that was given up may live on
-        spares = [seen for seen in spares if seen.node not in look.lost_before]
+    spares = [seen for seen in inputs.beating if seen.node not in inputs.member_set]
+    if inputs.config.job.min_nodes:  # the agent of a node that was given up may live on
+        spares = [seen for seen in spares if seen.node not in inputs.lost_before]
     saved = observation.checkpoint
     since = observation.step - saved.step if saved is not None else observation.step
-    return bool(spares) and since <= max(2, look.config.checkpoint.interval_steps // 10)
+    return bool(spares) and since <= max(2, inputs.config.checkpoint.interval_steps // 10)

@@ -1,11 +1,11 @@
 """Describes the workers that a hang is blamed on, leaving out what is not known."""
 
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.messages import Message
 from ciuic.states import Phase
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import Look, progress, some
+from ciuic.supervisor.core.model.context import JudgeInput, progress, some
 from ciuic.supervisor.core.model.observation import NodeSeen
 from ciuic.supervisor.core.model.progress_sources import knows_step
 
@@ -17,14 +17,14 @@ PROCESS_STATES = {
     "Z": "detect.process_zombie",
 }
 
-Placed = tuple[NodeSeen, WorkerBeat]
+Placed = tuple[NodeSeen, WorkerHeartbeat]
 
 
 def rank_numbers(suspects: list[Placed]) -> tuple[int, ...]:
     return tuple(worker.rank for _, worker in suspects if not worker.stand_in)
 
 
-def phase_and_step(worker: WorkerBeat) -> list[str]:
+def phase_and_step(worker: WorkerHeartbeat) -> list[str]:
     """Phase and step, as far as they are known."""
     phase = Message("signals.in_phase", phase=label("phase", worker.phase.word))
     return [
@@ -33,12 +33,12 @@ def phase_and_step(worker: WorkerBeat) -> list[str]:
     ]
 
 
-def position_facts(look: Look, worker: WorkerBeat) -> dict[str, object]:
-    if can(look.observation, look.config, Capability.FULL_PROGRESS):
+def position_facts(inputs: JudgeInput, worker: WorkerHeartbeat) -> dict[str, object]:
+    if can(inputs.observation, inputs.config, Capability.FULL_PROGRESS):
         return {"phase": worker.phase.word}
     return {
         "phase": "" if worker.phase is Phase.UNKNOWN else worker.phase.word,
-        "step_known": look.step_known,
+        "step_known": inputs.step_known,
     }
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from ciuic.config.sections.monitor import Monitor
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import Phase, Source
 
 # These touch shared storage, whose stalls are longer than a step and harmless.
@@ -45,19 +45,19 @@ class Limit:
         return {"limit_s": self.seconds, "ceiling_s": self.ceiling_s, "usual_s": self.usual_s}
 
 
-def standstill(worker: WorkerBeat) -> float:
+def standstill(worker: WorkerHeartbeat) -> float:
     """Seconds without progress and without a sign of useful work: a save or an evaluation that moves bytes works."""
     if worker.phase in _LONG and worker.quiet_s is not None:
         return min(worker.idle_s, worker.quiet_s)
     return worker.idle_s
 
 
-def is_busy(worker: WorkerBeat) -> bool:
+def is_busy(worker: WorkerHeartbeat) -> bool:
     """Whether the process has used the CPU for most of its standstill. GPUs tell nothing: a wait in NCCL keeps them busy."""
     return worker.busy is not None and worker.busy >= _BUSY_CORES
 
 
-def longer_if_busy(limit: Limit, workers: Iterable[WorkerBeat]) -> Limit:
+def longer_if_busy(limit: Limit, workers: Iterable[WorkerHeartbeat]) -> Limit:
     """More time for those that work. The ceiling stays what it is."""
     if not any(is_busy(worker) for worker in workers):
         return limit
@@ -88,7 +88,7 @@ def limit_for(
     return limit if seconds < ceiling.seconds else limit.ceiling
 
 
-def patient_limit(worker: WorkerBeat, monitor: Monitor, *, first_step_done: bool) -> Limit:
+def patient_limit(worker: WorkerHeartbeat, monitor: Monitor, *, first_step_done: bool) -> Limit:
     """The limit of inferred progress, which is never learned: the program may do anything between two signals.
 
     `seconds` bounds the time without any sign of work, `ceiling_s` the time without progress.
@@ -105,13 +105,13 @@ def patient_limit(worker: WorkerBeat, monitor: Monitor, *, first_step_done: bool
     return replace(limit, ceiling_s=limit.seconds * _WORK_FACTOR)
 
 
-def _shortest_limit_s(monitor: Monitor) -> float:
+def shortest_limit_s(monitor: Monitor) -> float:
     """No limit of a stall or a hang is shorter, whatever was learned."""
     ceilings: list[float] = [getattr(monitor, name) for name in _CEILINGS]
     return min(monitor.hang_floor_s, monitor.grace_s or monitor.hang_floor_s, *ceilings)
 
 
-def knows_phase(worker: WorkerBeat) -> bool:
+def knows_phase(worker: WorkerHeartbeat) -> bool:
     """Whether inferred progress tells what the worker does. After its training a program may do anything."""
     return worker.source is Source.FRAMEWORK and worker.phase not in {Phase.UNKNOWN, Phase.EXIT}
 

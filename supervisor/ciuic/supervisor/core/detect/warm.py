@@ -2,18 +2,22 @@
 
 from ciuic.messages import Message
 from ciuic.states import Cause, VerdictKind
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.verdict import Verdict
 
 _LEAST_S = 30.0
 
 
-def judge_warm_start(look: Look) -> Verdict | None:
+def judge_warm_start(inputs: JudgeInput) -> Verdict | None:
     """HUNG if the ranks have neither resumed nor read anything for twice as long as a cold start took."""
-    attempt, generation = look.attempt, look.generation
-    if attempt is None or generation is None or not generation.warm or look.ending or look.pausing:
+    attempt, generation = inputs.attempt, inputs.generation
+    if attempt is None or generation is None or not generation.warm or inputs.ending or inputs.pausing:
         return None
-    if generation.resume_step is not None or generation.recovered or look.observation.resume_step is not None:
+    if (
+        generation.resume_step is not None
+        or generation.recovered
+        or inputs.observation.resume_step is not None
+    ):
         return None
     took = [
         item.resumed_at - item.went_at
@@ -22,18 +26,18 @@ def judge_warm_start(look: Look) -> Verdict | None:
     ]
     still = [
         worker.idle_s if worker.quiet_s is None else min(worker.idle_s, worker.quiet_s)
-        for _, worker in look.live_workers
+        for _, worker in inputs.live_workers
     ]
     if not took or not still:
         return None
     limit = max(_LEAST_S, 2 * max(took))
-    if min(look.observation.watched_s, *still) <= limit:
+    if min(inputs.observation.watched_s, *still) <= limit:
         return None
     return Verdict(
         kind=VerdictKind.HUNG,
         reason=Message("warm.hangs", seconds=min(still), cold_s=max(took)),
         cause=Cause.HANG,
-        step=look.observation.step,
+        step=inputs.observation.step,
         detected_s=min(still),
         limits={"limit_s": limit},
     )

@@ -17,7 +17,7 @@ from ciuic.supervisor.core.messages.batches import batch_line
 from ciuic.supervisor.core.messages.checks import event_line
 from ciuic.supervisor.core.messages.labels import cause_label, label
 from ciuic.supervisor.core.messages.ranks import some_ranks, suspicion
-from ciuic.supervisor.core.messages.snapshots import _restart_kind, source
+from ciuic.supervisor.core.messages.snapshots import restart_kind, source
 
 
 def user(name: str) -> str:
@@ -60,7 +60,7 @@ def _restart(body: ev.GenerationIntended) -> str:
 
 def _started(body: ev.GenerationWent) -> str:
     started = Message("event.started", **vars(body), nodes=", ".join(body.members))
-    return join([started, _restart_kind(body.warm, "")])
+    return join([started, restart_kind(body.warm, "")])
 
 
 def _resumed(body: ev.GenerationResumed) -> str:
@@ -135,10 +135,10 @@ def _profile(body: ev.ProfileKept) -> str:
 
 def _bounds(body: ev.BoundsSet) -> str:
     bounds = Message("event.bounds", lower=body.min_step, upper=body.max_step if body.max_step >= 0 else "∞")
-    return because(join([bounds, _skipped_samples(body.skip_windows)], "comma"), body.reason)
+    return because(join([bounds, skipped_samples(body.skip_windows)], "comma"), body.reason)
 
 
-def _skipped_samples(windows: Iterable[tuple[int, int]]) -> str:
+def skipped_samples(windows: Iterable[tuple[int, int]]) -> str:
     listed = ", ".join(f"[{start}, {end})" for start, end in windows)
     return listed and Message("event.skipped", windows=listed)
 
@@ -196,7 +196,7 @@ DESCRIPTIONS: Mapping[type[ev.Body], Callable[[Any], str]] = MappingProxyType(
         ),
         ev.GenerationIntended: _restart,
         ev.GenerationWent: _started,
-        ColdRestart: lambda body: _restart_kind(False, body.reason),
+        ColdRestart: lambda body: restart_kind(False, body.reason),
         ev.GenerationResumed: _resumed,
         ResumeChecked: event_line,
         ev.FlushOrdered: _from_fields("recovery.flush"),

@@ -28,6 +28,6 @@ def degradation(mode: str, nodes: Sequence[str], reason: str) -> str:
     return Message(f"recovery.mode_{mode}", nodes=some(tuple(nodes)), reason=reason)
 
 
-def _restart_kind(warm: bool, cold: str | None) -> str:
+def restart_kind(warm: bool, cold: str | None) -> str:
     """Whether a custom script's restart was warm; "" for other starts."""
     return Message("warm.warm") if warm else Message("warm.cold", reason=cold) if cold else ""

@@ -7,7 +7,7 @@ from typing import Any
 from ciuic.formats.journal.events import Body, Judged
 from ciuic.formats.journal.history import History
 from ciuic.messages import Message, code_of, localize
-from ciuic.messages.language import spoken
+from ciuic.messages.language import current_language
 from ciuic.supervisor.core.messages.legacy import reason_in_chinese
 from ciuic.supervisor.core.messages.legacy_failures import rebuild
 
@@ -16,7 +16,7 @@ _NO_FAILURES: Mapping[str, str] = MappingProxyType({})
 
 def translate(text: str, lang: str = "", failures: Mapping[str, str] = _NO_FAILURES) -> str:
     """A message or an old reason in `lang`. Text from other programs is unchanged. `failures`: see `failures_of`."""
-    return chinese(text, failures) if (lang or spoken()) == "zh" else text
+    return chinese(text, failures) if (lang or current_language()) == "zh" else text
 
 
 def chinese(reason: str, failures: Mapping[str, str]) -> str:

@@ -48,7 +48,7 @@ class Go:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _StartCold:
+class StartCold:
     """Record why a custom script's restart is cold, and have the agents end what they kept for a warm one."""
 
     attempt: int
@@ -178,7 +178,7 @@ class Wait:
 Action = (
     Submit
     | Prepare
-    | _StartCold
+    | StartCold
     | Go
     | TakeEvidence
     | Flush

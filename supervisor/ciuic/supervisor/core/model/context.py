@@ -5,7 +5,7 @@ from functools import cached_property
 
 from ciuic.config import RunConfig
 from ciuic.formats.journal.history import AttemptHistory, GenerationHistory, History
-from ciuic.formats.protocol.heartbeat import WorkerBeat
+from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.messages import Message
 from ciuic.states import ControlPhase, JobState, Phase, RunState, Source
 from ciuic.supervisor.core.model.capabilities import Capability, can
@@ -60,7 +60,7 @@ class Facts:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Look(Facts):
+class JudgeInput(Facts):
     """Everything that a verdict may rest on."""
 
     @property
@@ -166,7 +166,7 @@ class Look(Facts):
         return progress(self.observation.step) if self.step_known else Message("phrase.step_unknown")
 
     @cached_property
-    def live_workers(self) -> tuple[tuple[NodeSeen, WorkerBeat], ...]:
+    def live_workers(self) -> tuple[tuple[NodeSeen, WorkerHeartbeat], ...]:
         """Workers that run, of nodes that are members (or of all, before the members are known)."""
         members = self.member_set
         return tuple(
@@ -175,7 +175,7 @@ class Look(Facts):
             if pair[1].exit_code is None and (not members or pair[0].node in members)
         )
 
-    def first_step_done(self, worker: WorkerBeat) -> bool:
+    def first_step_done(self, worker: WorkerHeartbeat) -> bool:
         """Whether the worker has finished an optimizer step of this generation."""
         return has_stepped(worker, self.observation.resume_step) or (worker.step > 0 and self._steps_timed)
 
@@ -214,7 +214,7 @@ def with_recorded_resume(observation: Observation, history: History, config: Run
     return observation
 
 
-def distinct_workers(observation: Observation) -> list[WorkerBeat]:
+def distinct_workers(observation: Observation) -> list[WorkerHeartbeat]:
     """This generation's workers without repetitions, so that a healthy run's rules need not visit every rank."""
     return observation._kinds  # noqa: SLF001
 
@@ -285,13 +285,13 @@ def runs_mute(observation: Observation, history: History) -> bool:
     return all(worker.idle_s > _MUTE_S for worker in witnesses(workers))
 
 
-def _may_be_beginning(worker: WorkerBeat) -> bool:
+def _may_be_beginning(worker: WorkerHeartbeat) -> bool:
     """A training's first marks can reach the heartbeat before the record that names their source."""
     resumed = knows_step(worker) and worker.phase is not Phase.EXIT and not worker.stand_in
     return (worker.phase.in_step or resumed) and worker.idle_s <= _MUTE_S
 
 
-def _signal_due(observation: Observation, workers: list[WorkerBeat]) -> bool:
+def _signal_due(observation: Observation, workers: list[WorkerHeartbeat]) -> bool:
     """Whether a launcher's ranks, or a program that has imported a known framework, may still be loading."""
     ranks = launched(observation) and not all(worker.stand_in for worker in workers)
     framework = observation.resume is not None and observation.resume.expected
@@ -312,7 +312,7 @@ def _has_trained(observation: Observation, history: History) -> bool:
     return history.state is RunState.RUNNING or not recorded
 
 
-def _first_step_due(observation: Observation, history: History, workers: list[WorkerBeat]) -> bool:
+def _first_step_due(observation: Observation, history: History, workers: list[WorkerHeartbeat]) -> bool:
     """Whether the program has counted steps before and is still loading: weaker signs do not prove a recovery yet."""
     if not steps_recorded(history) or _has_trained(observation, history) or _saved(observation, history):
         return False
@@ -352,7 +352,7 @@ def job_over(observation: Observation, config: RunConfig) -> bool:
     return state.ended
 
 
-def position(worker: WorkerBeat) -> tuple[int, int, int, int]:
+def position(worker: WorkerHeartbeat) -> tuple[int, int, int, int]:
     """How far a worker is. Of two, the smaller is behind: the other waits for it."""
     in_turn = worker.micro_step if _ORDER[worker.phase] in {4, 5, 7} else 0
     return (worker.step, _ORDER[worker.phase], in_turn, int(worker.phase))

@@ -5,7 +5,7 @@ from dataclasses import replace
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.checks import ResumeChecked
 from ciuic.formats.journal.history import History
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.times import TIMES
 from ciuic.states import RunState
 from ciuic.supervisor.core.model.observation import NodeSeen, Observation
@@ -57,7 +57,7 @@ def happened_at(body: ev.Body, history: History, observation: Observation, now: 
 
 
 def _age(
-    body: ev.Body, history: History, observation: Observation, seen: NodeSeen, beat: Beat
+    body: ev.Body, history: History, observation: Observation, seen: NodeSeen, beat: Heartbeat
 ) -> float | None:
     """How many seconds before the beat it happened."""
     times, saved = beat.health[TIMES], observation.checkpoint

@@ -101,7 +101,7 @@ class Numbers:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CurveLook:
+class MetricsSeen:
     """What the metrics say now. The newest row is of this generation and step. `changes`: the newest, oldest first.
 
     `tokens_per_s`: median of the newest steps, NaN where the metrics do not tell.
@@ -222,7 +222,7 @@ class Curve:
             if len(self._blocks) >= _LEAST_BLOCKS:
                 self._fastest = min(self._fastest, statistics.median(it.seconds for it in self._blocks))
 
-    def look(self, *, slow_s: float, sigma: float, least_scale: float) -> CurveLook | None:
+    def poll(self, *, slow_s: float, sigma: float, least_scale: float) -> MetricsSeen | None:
         """What the rows so far say; None before the first.
 
         `slow_s`: over how much of the newest training time "lately" reaches; `sigma`: robust standard deviations
@@ -231,7 +231,7 @@ class Curve:
         if not self._newest:
             return None
         newest = self._newest[-1]
-        return CurveLook(
+        return MetricsSeen(
             attempt=newest.attempt,
             generation=newest.generation,
             step=newest.step,

@@ -12,14 +12,14 @@ from ciuic.config.memory.estimate import ModelFacts
 from ciuic.formats.journal.checks import ResumeChecked
 from ciuic.formats.protocol.control import Control
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import Beat, WorkerBeat
+from ciuic.formats.protocol.heartbeat import Heartbeat, WorkerHeartbeat
 from ciuic.formats.protocol.requests import Request
 from ciuic.formats.snapshots.report import SnapshotReport, snapshot_report
 from ciuic.replicas.report import Report
 from ciuic.replicas.target import Kind
 from ciuic.states import JobState
-from ciuic.supervisor.core.model.metrics_window import CurveLook
-from ciuic.supervisor.core.model.progress_sources import _distinct, common_step
+from ciuic.supervisor.core.model.metrics_window import MetricsSeen
+from ciuic.supervisor.core.model.progress_sources import common_step, distinct
 from ciuic_hook.shared.programs import Found
 
 
@@ -34,7 +34,7 @@ class NodeSeen:
     """
 
     node: str
-    beat: Beat | None
+    beat: Heartbeat | None
     silent_s: float
     alive: bool | None = None
     moved: bool = True
@@ -47,7 +47,7 @@ class NodeSeen:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobLook:
+class QueueReading:
     """What the queue says of the attempt's job, and how old (s) that answer is. UNKNOWN: for how long it gave none.
 
     `nodes`: those that the job has, or, while it is ending, has not given back yet; () where the queue does not
@@ -72,7 +72,7 @@ class JobLook:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CheckpointLook:
+class CheckpointReading:
     """The newest valid checkpoint of the lineage (shallow check). `older`: steps of the valid ones before it, a few."""
 
     step: int
@@ -132,7 +132,7 @@ class ResumeFacts:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Jump:
+class Jump:
     """A training's loss rose at `since`; `high` is 0 once it is back. The checkpoint of `step` is at `kept`."""
 
     training: str
@@ -188,7 +188,7 @@ class Observation:
 
     attempt: int
     generation: int
-    job: JobLook
+    job: QueueReading
     control: Control | None = None
     claim_job: str = ""
     members: tuple[str, ...] = ()
@@ -206,7 +206,7 @@ class Observation:
     checks: tuple[ResumeChecked, ...] = ()  # of this attempt's generations
     flush_idle_s: float = 0.0  # since this observer saw a flush being ordered, advance or end on a node
     flush_results: Mapping[int, str] = field(default_factory=dict)  # attempt → its failure, "" for none
-    checkpoint: CheckpointLook | None = None
+    checkpoint: CheckpointReading | None = None
     resume: ResumeFacts | None = None
     requests: tuple[Request, ...] = ()
     usual: Mapping[str, float] = field(
@@ -220,29 +220,29 @@ class Observation:
     logs: tuple[LogLine, ...] = ()
     used: int = 0
     copies: Mapping[Kind, Report] = field(default_factory=dict)  # what the copiers last said of themselves
-    curve: CurveLook | None = None
+    curve: MetricsSeen | None = None
     lag_s: float = 0.0
     since_outage_s: float | None = None  # since heartbeats came back after all had stood still
     unlisted_ends: int = 0
     unlisted_beating: int = 0
     model: ModelFacts | None = None  # for the memory estimate; only with job.min_nodes
     neighbours: tuple[Neighbour, ...] = ()  # looked at only while this run has failed
-    jumps: tuple[_Jump, ...] = ()
+    jumps: tuple[Jump, ...] = ()
 
     @cached_property
-    def agents(self) -> tuple[tuple[NodeSeen, Beat], ...]:
+    def agents(self) -> tuple[tuple[NodeSeen, Heartbeat], ...]:
         """Nodes that this attempt's agents have written from. Beats of other attempts do not count."""
         return tuple(
             (seen, seen.beat) for seen in self.nodes if seen.beat and seen.beat.attempt == self.attempt
         )
 
     @cached_property
-    def current_beats(self) -> Mapping[str, Beat]:
+    def current_beats(self) -> Mapping[str, Heartbeat]:
         """Node → its heartbeat, for the agents that are in this generation."""
         return {seen.node: beat for seen, beat in self.agents if beat.generation == self.generation}
 
     @cached_property
-    def workers(self) -> tuple[tuple[NodeSeen, WorkerBeat], ...]:
+    def workers(self) -> tuple[tuple[NodeSeen, WorkerHeartbeat], ...]:
         """Workers of this generation, with their nodes, by rank. Beats of other generations do not count."""
         found = [
             (seen, worker)
@@ -272,5 +272,5 @@ class Observation:
         return {node: len(beat.workers) for node, beat in self.current_beats.items() if beat.workers}
 
     @cached_property
-    def _kinds(self) -> list[WorkerBeat]:
-        return _distinct(chain.from_iterable(beat.workers for beat in self.current_beats.values()))
+    def _kinds(self) -> list[WorkerHeartbeat]:
+        return distinct(chain.from_iterable(beat.workers for beat in self.current_beats.values()))

@@ -9,7 +9,7 @@ from ciuic.formats.journal.history import History
 from ciuic.messages import Message
 from ciuic.states import Cause, Source
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.snapshots import resumed_by_user
 from ciuic.supervisor.core.model.verdict import Verdict
 
@@ -28,13 +28,13 @@ _PLAIN_MISTAKE = re.compile(
 )
 
 
-def with_precaution(look: Look, verdict: Verdict) -> Verdict:
+def with_precaution(inputs: JudgeInput, verdict: Verdict) -> Verdict:
     """Each is suspected once for a cause, and not of what has already happened at this step without it."""
-    at = (look.observation.attempt, look.observation.generation)
-    feature = SNAPSHOTS if _of_snapshots(look, verdict) else PARKING if _of_parking(look, verdict) else ""
-    if not (feature and verdict.failed) or goes_without(feature, look.history, at):
+    at = (inputs.observation.attempt, inputs.observation.generation)
+    feature = SNAPSHOTS if _of_snapshots(inputs, verdict) else PARKING if _of_parking(inputs, verdict) else ""
+    if not (feature and verdict.failed) or goes_without(feature, inputs.history, at):
         return verdict
-    earlier = (item for item in _failures(look.history, at) if item.cause == verdict.cause)
+    earlier = (item for item in _failures(inputs.history, at) if item.cause == verdict.cause)
     if any(item.limits.get(WITHOUT) == feature or item.step == verdict.step for item in earlier):
         return verdict
     nodes = () if verdict.cause == Cause.GPU_HARDWARE else verdict.nodes  # not to blame yet
@@ -71,32 +71,34 @@ def _recurs(first: Judged, later: Judged) -> bool:
     return later.cause == first.cause in {Cause.GPU_OOM, Cause.GPU_ERROR} and later.step >= first.step
 
 
-def _of_snapshots(look: Look, verdict: Verdict) -> bool:
-    reports = look.observation.snapshots
+def _of_snapshots(inputs: JudgeInput, verdict: Verdict) -> bool:
+    reports = inputs.observation.snapshots
     large = {node for node, it in reports.items() if max(it.held_bytes, it.released_bytes) >= _RELEVANT_BYTES}
     if verdict.cause == Cause.HOST_OOM:
         return bool(large)
     if verdict.cause == Cause.NODE_FAILURE:  # under cgroup v2, Kubernetes kills the agent too
         return any(reports[node].near_limit for node in large.intersection(verdict.nodes or large))
-    fewer_nodes = look.generation and look.generation.reduced  # then that is the likelier cause
+    fewer_nodes = inputs.generation and inputs.generation.reduced  # then that is the likelier cause
     if fewer_nodes or (verdict.cause != Cause.GPU_OOM and verdict.entry != "cuda-illegal-access"):
         return False
     # The first snapshot begins when a step has ended, and the heartbeat may not show it yet.
     held = any(item.held_bytes for item in reports.values())
-    return _has_stepped(look, verdict) and (held or can(look.observation, look.config, Capability.SNAPSHOTS))
+    return _has_stepped(inputs, verdict) and (
+        held or can(inputs.observation, inputs.config, Capability.SNAPSHOTS)
+    )
 
 
-def _of_parking(look: Look, verdict: Verdict) -> bool:
+def _of_parking(inputs: JudgeInput, verdict: Verdict) -> bool:
     """Not in a job that has already trained with it."""
-    observation, generations = look.observation, look.attempt.generations if look.attempt else ()
+    observation, generations = inputs.observation, inputs.attempt.generations if inputs.attempt else ()
     possible = verdict.cause in _CAUSES_OF_PARKING or verdict.entry in _ENTRIES_OF_PARKING
-    if not (possible and observation.resume and observation.resume.parking) or _has_stepped(look, verdict):
+    if not (possible and observation.resume and observation.resume.parking) or _has_stepped(inputs, verdict):
         return False
     trained = any(it.saved or (it.failure and it.failure.step > (it.resume_step or 0)) for it in generations)
     return not (trained or _PLAIN_MISTAKE.search(verdict.reason))
 
 
-def _has_stepped(look: Look, verdict: Verdict) -> bool:
-    observation = look.observation
+def _has_stepped(inputs: JudgeInput, verdict: Verdict) -> bool:
+    observation = inputs.observation
     sources = {item.source for item in observation.exits} | {item.source for _, item in observation.workers}
     return verdict.step > (observation.resume_step or 0) or Source.ACTIVITY in sources

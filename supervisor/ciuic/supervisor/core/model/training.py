@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from ciuic.formats.protocol.training import Training
+from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.supervisor.core.model.observation import Observation
 
 
-def training_of(observation: Observation) -> Training | None:
+def training_of(observation: Observation) -> TrainingStatus | None:
     """None for the built-in trainer, and in older heartbeats and stored observations."""
     nodes = [beat.training for beat in observation.current_beats.values() if beat.training is not None]
     if not nodes:

@@ -31,7 +31,7 @@ _ANYWHERE = frozenset({Cause.DISK_FULL})
 # The error of a save depends on the file at which the space ends.
 _OF_A_SAVE = frozenset({Cause.DISK_FULL, Cause.CHECKPOINT})
 _JITTER = 0.25
-_START_S = 60.0
+START_S = 60.0
 
 
 def stop_reason(history: History, failure: Judged, policy: Supervisor) -> Stop | None:
@@ -61,7 +61,7 @@ def _outage_lasts(history: History, failure: Judged, policy: Supervisor) -> Stop
         return None
     if (
         failed_step(history, failure) is None
-        and not _at_start(history, failure)
+        and not at_start(history, failure)
         and len(tries) < policy.max_failures
     ):
         return None
@@ -173,10 +173,10 @@ def _same_step(history: History, other: Judged, failure: Judged) -> bool:
     if "calls" in failure.limits and other.limits.get("calls") == failure.limits["calls"]:
         return True  # a deadlock in collectives with the same numbers
     unknown = [item for item in (other, failure) if item.limits.get("step_known") is False]
-    return other.step == failure.step and all(_at_start(history, item) for item in unknown)
+    return other.step == failure.step and all(at_start(history, item) for item in unknown)
 
 
-def _at_start(history: History, failure: Judged) -> bool:
+def at_start(history: History, failure: Judged) -> bool:
     generation = history.generation(failure.attempt, failure.generation)
     if generation is None or generation.went_at is None or generation.failed_at is None:
         return True
@@ -184,7 +184,7 @@ def _at_start(history: History, failure: Judged) -> bool:
     trained = generation.recovered or (
         saved and (saved.attempt, saved.generation) == (failure.attempt, failure.generation)
     )
-    return not trained and generation.failed_at - generation.went_at - failure.detected_s < _START_S
+    return not trained and generation.failed_at - generation.went_at - failure.detected_s < START_S
 
 
 def _same_in_a_row(history: History, failure: Judged) -> int:

@@ -21,7 +21,7 @@ SHOWN_S = 30.0  # sooner than this a job that was handed in shows in the queue
 
 
 @dataclass(frozen=True, kw_only=True)
-class Case(Facts):
+class DecisionInput(Facts):
     """History is the truth to act on; observation and verdict say what the world is like now."""
 
     verdict: Verdict

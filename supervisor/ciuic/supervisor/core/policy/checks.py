@@ -5,10 +5,10 @@ from ciuic.supervisor.core.alerting.alert import build_alert
 from ciuic.supervisor.core.messages.checks import clause, problems
 from ciuic.supervisor.core.model.actions import Action, SetState, Tell
 from ciuic.supervisor.core.model.snapshots import newest_first
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 
-def with_check_alerts(case: Case, plan: tuple[Action, ...]) -> tuple[Action, ...]:
+def with_check_alerts(case: DecisionInput, plan: tuple[Action, ...]) -> tuple[Action, ...]:
     history = case.history
     ends = history.state.final or any(isinstance(it, SetState) and it.state.final for it in plan)
     awaited = history.open_failure is not None and case.failure is None and not ends

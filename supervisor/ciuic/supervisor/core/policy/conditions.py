@@ -19,7 +19,7 @@ from ciuic.supervisor.core.alerting.alert import advice
 from ciuic.supervisor.core.detect import non_finite
 from ciuic.supervisor.core.detect import unwatched as _unwatched
 from ciuic.supervisor.core.messages.checks import inexact
-from ciuic.supervisor.core.messages.events import _skipped_samples
+from ciuic.supervisor.core.messages.events import skipped_samples
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.messages.snapshots import degradation
 from ciuic.supervisor.core.messages.truncate import one_line
@@ -27,7 +27,7 @@ from ciuic.supervisor.core.model.condition import SEVERITIES, Condition
 from ciuic.supervisor.core.model.snapshots import degraded
 from ciuic.supervisor.core.policy import flush, integrity, replication, resuming, stalls
 from ciuic.supervisor.core.policy import warnings as _warnings
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.guards import waits_for_variables
 from ciuic.supervisor.core.policy.nodes import spares
 
@@ -36,27 +36,27 @@ _QUEUED_S = 86_400.0
 _FAILED_SUBMISSIONS = 3
 _COMMAND_SUBMITS_S = 10.0  # a `--follow` may have the variables that the supervisor lacks
 
-Source = Callable[[Case], Iterable[Condition]]
+Source = Callable[[DecisionInput], Iterable[Condition]]
 
 
-def conditions(case: Case, disk_problem: str = "") -> list[Condition]:
+def conditions(case: DecisionInput, disk_problem: str = "") -> list[Condition]:
     """The most urgent first. `disk_problem`: why the run directory cannot be written."""
     found = [warnings.unwritable(disk_problem)] if disk_problem else []
     found += [*of_run(case), *(of_job(case) if case.has_job else _after_job(case))]
     return sorted(found, key=lambda item: SEVERITIES.index(item.severity))
 
 
-def of_run(case: Case) -> Iterator[Condition]:
+def of_run(case: DecisionInput) -> Iterator[Condition]:
     """Those that can hold without a job."""
     return (item for source in _OF_RUN for item in source(case))
 
 
-def of_job(case: Case) -> Iterator[Condition]:
+def of_job(case: DecisionInput) -> Iterator[Condition]:
     """Those that end with the newest attempt."""
     return (item for source in _OF_JOB for item in source(case))
 
 
-def _after_job(case: Case) -> Iterator[Condition]:
+def _after_job(case: DecisionInput) -> Iterator[Condition]:
     """They still explain missing output, and a resume from disk."""
     yield from _output(case)
     for item in degraded(case.history, case.observation, ended=True) if case.history.state.final else ():
@@ -65,16 +65,16 @@ def _after_job(case: Case) -> Iterator[Condition]:
             yield Condition(kind="snapshots_off", reason=reason, severity="note")
 
 
-def _result(case: Case) -> Iterator[Condition]:
+def _result(case: DecisionInput) -> Iterator[Condition]:
     """Their alerts are those of the resume and of the failure."""
     if reason := inexact(case.history):
         advice = Message("resume_check.may_differ")
         yield Condition(kind="inexact_resume", reason=reason, advice=advice, lasting=True)
-    if reason := _skipped_samples(case.history.skip_windows):
+    if reason := skipped_samples(case.history.skip_windows):
         yield Condition(kind="skipped_samples", reason=one_line(reason), severity="info", lasting=True)
 
 
-def _setup(case: Case) -> Iterator[Condition]:
+def _setup(case: DecisionInput) -> Iterator[Condition]:
     config = case.config
     if config.supervisor.observe_only:
         yield Condition(kind="observe_only", reason=Message("view.observed"), severity="note")
@@ -88,7 +88,7 @@ def _setup(case: Case) -> Iterator[Condition]:
         yield Condition(kind="journal_damaged", reason=Message("view.damaged", what=problem), severity="info")
 
 
-def _notices(case: Case) -> Iterator[Condition]:
+def _notices(case: DecisionInput) -> Iterator[Condition]:
     for notice in case.history.notices.values():
         if notice.over is not None:
             continue
@@ -109,7 +109,7 @@ def _notices(case: Case) -> Iterator[Condition]:
         )
 
 
-def _saves(case: Case) -> Iterator[Condition]:
+def _saves(case: DecisionInput) -> Iterator[Condition]:
     history, newest = case.history, case.history.newest_checkpoint
     if not history.saves_failing or (failure := history.save_failure) is None:
         return
@@ -130,7 +130,7 @@ def _saves(case: Case) -> Iterator[Condition]:
     )
 
 
-def _output(case: Case) -> Iterator[Condition]:
+def _output(case: DecisionInput) -> Iterator[Condition]:
     if case.seen and (flood := runaway_output(beat for _, beat in case.observation.agents)):
         title, advice = Message("output.title"), Message("output.advice", run=case.history.run)
         yield Condition(
@@ -143,7 +143,7 @@ def _output(case: Case) -> Iterator[Condition]:
         )
 
 
-def _snapshots(case: Case) -> Iterator[Condition]:
+def _snapshots(case: DecisionInput) -> Iterator[Condition]:
     """One alert for all nodes and generations; for replicas one in each attempt, whose memory limits are fixed."""
     found = degraded(case.history, case.observation)
     for item in found:
@@ -162,7 +162,7 @@ def _snapshots(case: Case) -> Iterator[Condition]:
         )
 
 
-def _nodes(case: Case) -> Iterator[Condition]:
+def _nodes(case: DecisionInput) -> Iterator[Condition]:
     history, generation, failure = case.history, case.generation, case.failure
     if unwatched := case.verdict.limits.get(_unwatched.KEY):
         yield Condition(
@@ -193,7 +193,7 @@ def _nodes(case: Case) -> Iterator[Condition]:
         )
 
 
-def held(case: Case) -> Iterator[Condition]:
+def held(case: DecisionInput) -> Iterator[Condition]:
     """A job that somebody must release, or that stays suspended."""
     job, newest = case.observation.job, case.newest
     if newest is None or not case.seen or job.state is not JobState.HELD:
@@ -221,7 +221,7 @@ def held(case: Case) -> Iterator[Condition]:
         )
 
 
-def _slurm(case: Case) -> Iterator[Condition]:
+def _slurm(case: DecisionInput) -> Iterator[Condition]:
     """It is shown once it is recorded, and alerted once it has lasted, unless the run as a whole is unknown."""
     job, silent = case.observation.job, case.history.queue_silent
     long = job.state is JobState.UNKNOWN and job.age_s >= case.config.monitor.unknown_alert_s
@@ -230,7 +230,7 @@ def _slurm(case: Case) -> Iterator[Condition]:
         yield slurm_silent(case, job.age_s, due=due)
 
 
-def slurm_silent(case: Case, lasted_s: float, *, due: bool = True) -> Condition:
+def slurm_silent(case: DecisionInput, lasted_s: float, *, due: bool = True) -> Condition:
     history, job = case.history, case.observation.job
     since, why = history.queue_silent or (case.now - lasted_s, job.reason)
     at = datetime.fromtimestamp(since, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
@@ -245,7 +245,7 @@ def slurm_silent(case: Case, lasted_s: float, *, due: bool = True) -> Condition:
     )
 
 
-def _waiting(case: Case) -> Iterator[Condition]:
+def _waiting(case: DecisionInput) -> Iterator[Condition]:
     """A job that is not submitted, or still waits for its nodes."""
     history, newest = case.history, case.newest
     assert newest is not None

@@ -30,7 +30,7 @@ from ciuic.supervisor.core.model.replay import unrepaired
 from ciuic.supervisor.core.model.verdict import Verdict
 from ciuic.supervisor.core.policy import conditions, replication, resuming, stalls
 from ciuic.supervisor.core.policy import warnings as _warnings
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.checks import with_check_alerts
 from ciuic.supervisor.core.policy.commands.live_settings import set_as_asked
 from ciuic.supervisor.core.policy.commands.profiles import profile_as_asked
@@ -43,7 +43,7 @@ from ciuic.supervisor.core.policy.flush import lost_work, write_early
 from ciuic.supervisor.core.policy.nodes.spares import manage_spares
 from ciuic.supervisor.core.policy.non_finite import gets_all_clear, warn_of_non_finite
 from ciuic.supervisor.core.policy.restart import answer_failure, submit_again, submit_next
-from ciuic.supervisor.core.policy.rollback import _to_verified
+from ciuic.supervisor.core.policy.rollback import to_verified
 from ciuic.supervisor.core.policy.terminate import clean_up, close
 from ciuic.supervisor.core.policy.warm import go_warm_or_cold
 
@@ -67,7 +67,7 @@ def decide(
         observation = replace(observation, requests=rest)
     if not config.metadata.watched:
         return answers
-    case = Case(history=history, observation=observation, verdict=verdict, config=config, now=now)
+    case = DecisionInput(history=history, observation=observation, verdict=verdict, config=config, now=now)
     daily = digests(history, observation, config, now, lambda: conditions.conditions(case))
     answers += tuple(Tell(alert=alert) for alert in daily)
     plan = (
@@ -84,11 +84,11 @@ def decide(
     return (*answers, *(action for action in plan if isinstance(action, Tell)), *refused)
 
 
-def _plan(case: Case) -> tuple[Action, ...]:
+def _plan(case: DecisionInput) -> tuple[Action, ...]:
     """First match wins."""
     if case.history.state.final:
         return (*clean_up(case), *answer_final(case), *replication.all_clears(case))
-    found = _to_verified(case, case.failure) if case.failure else ()
+    found = to_verified(case, case.failure) if case.failure else ()
     over = _over(case)
     if over is not None:
         return (*found, *over)
@@ -106,7 +106,7 @@ def _plan(case: Case) -> tuple[Action, ...]:
     return (*answers, *_news(case), *replication.all_clears(case), *course)
 
 
-def _over(case: Case) -> tuple[Action, ...] | None:
+def _over(case: DecisionInput) -> tuple[Action, ...] | None:
     """The run is completed, or was cancelled by a person outside: nothing more is done but to say so."""
     if case.verdict.kind is VerdictKind.COMPLETED and case.failure is None:
         caveat = case.verdict.reason if {KEY, CAVEAT} & set(case.verdict.limits) else ""
@@ -135,7 +135,7 @@ def _over(case: Case) -> tuple[Action, ...] | None:
     return None
 
 
-def _go_on(case: Case) -> tuple[Action, ...]:
+def _go_on(case: DecisionInput) -> tuple[Action, ...]:
     """Keep the run alive: first an attempt that is handed in, then a generation that trains in it."""
     newest = case.newest
     if newest is not None and newest.ended is None and case.observation.attempt > newest.number:
@@ -151,7 +151,7 @@ def _go_on(case: Case) -> tuple[Action, ...]:
     return submit_again(case) if case.unborn else submit_next(case)
 
 
-def _keep_training(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
+def _keep_training(case: DecisionInput, newest: AttemptHistory) -> tuple[Action, ...]:
     """First match wins."""
     if case.verdict.kind is VerdictKind.SUSPENDED:
         return (Wait(until=case.now + case.config.supervisor.queue_s, reason=case.verdict.reason),)
@@ -168,7 +168,7 @@ def _keep_training(case: Case, newest: AttemptHistory) -> tuple[Action, ...]:
     return _prepare_again(case) or (*_progress(case), *_go(case), *write_early(case))
 
 
-def _prepare_again(case: Case) -> tuple[Action, ...]:
+def _prepare_again(case: DecisionInput) -> tuple[Action, ...]:
     """The order of a generation is in the journal and not in control.json: we were killed in between."""
     newest, generation = case.newest, case.generation
     if newest is None or generation is None or generation.intended_at is None:
@@ -187,7 +187,7 @@ def _prepare_again(case: Case) -> tuple[Action, ...]:
     )
 
 
-def _go(case: Case) -> tuple[Action, ...]:
+def _go(case: DecisionInput) -> tuple[Action, ...]:
     """Every member is ready: fix master and port. Generation 1 does this by itself."""
     observation, control = case.observation, case.observation.control
     if (
@@ -215,7 +215,7 @@ def _go(case: Case) -> tuple[Action, ...]:
     return go_warm_or_cold(case, go, [beat for beat in found if beat is not None])
 
 
-def _progress(case: Case) -> tuple[Action, ...]:
+def _progress(case: DecisionInput) -> tuple[Action, ...]:
     """The run's state as people see it, on change only."""
     state, reason = case.history.state, case.verdict.reason
     if case.verdict.trains:
@@ -230,7 +230,7 @@ def _progress(case: Case) -> tuple[Action, ...]:
     return ()
 
 
-def _unknown(case: Case) -> tuple[Action, ...]:
+def _unknown(case: DecisionInput) -> tuple[Action, ...]:
     """Nothing is done but to wait, and to tell people after a while (rule 3)."""
     limit = case.config.monitor.unknown_alert_s
     # Where nothing tells how long it has lasted, it is as long as we have been looking at this.
@@ -249,7 +249,7 @@ def _unknown(case: Case) -> tuple[Action, ...]:
     )
 
 
-def _pause_overdue(case: Case) -> tuple[Action, ...]:
+def _pause_overdue(case: DecisionInput) -> tuple[Action, ...]:
     """A pause waits for a job that is suspended or cannot be observed."""
     verdict, newest = case.verdict, case.newest
     if not case.pausing or newest is None or newest.cancel is not None:
@@ -259,13 +259,13 @@ def _pause_overdue(case: Case) -> tuple[Action, ...]:
     return case.alert(conditions.held(case)) if case.observation.job.suspended else ()
 
 
-def _seen_again(case: Case) -> tuple[Action, ...]:
+def _seen_again(case: DecisionInput) -> tuple[Action, ...]:
     """After an alert that nothing could be seen: the all-clear."""
     told = warnings.unknown_key(case.history) in case.history.open_keys
     return case.tell(warnings.seen_again(case.history, case.verdict.reason)) if told else ()
 
 
-def _news(case: Case) -> tuple[Action, ...]:
+def _news(case: DecisionInput) -> tuple[Action, ...]:
     """What people are told beside the answer to a failure."""
     newest, generation = case.newest, case.generation
     told: tuple[Action, ...] = ()
@@ -282,7 +282,7 @@ def _news(case: Case) -> tuple[Action, ...]:
     return told + stalls.respond(case) + warn_of_non_finite(case) + manage_spares(case, newest)
 
 
-def _all_clears(case: Case, attempt: int) -> Iterator[AlertQueued]:
+def _all_clears(case: DecisionInput, attempt: int) -> Iterator[AlertQueued]:
     """For conditions that were alerted, and are seen to be over."""
     history, observation, job = case.history, case.observation, case.observation.job
     for notice in history.notices.values():

@@ -10,12 +10,12 @@ from ciuic.supervisor.core.messages.events import summary, user
 from ciuic.supervisor.core.model.actions import Action, Answer, TakeEvidence, Wait
 from ciuic.supervisor.core.model.context import is_fresh
 from ciuic.supervisor.core.model.observation import Observation
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 PATIENCE_S = 6.0  # the agents need 3 s at most, and a moment to read the order
 
 
-def evidence_first(case: Case, failure: Judged) -> tuple[Action, ...]:
+def evidence_first(case: DecisionInput, failure: Judged) -> tuple[Action, ...]:
     """What comes before the job of a hung generation is ended; () when nothing does (any more).
 
     A restart in place does not come here: its order travels with the prepare, and costs no round of its own.
@@ -42,13 +42,13 @@ def evidence_first(case: Case, failure: Judged) -> tuple[Action, ...]:
     return (take, wait)
 
 
-def dump_as_asked(case: Case) -> tuple[Action, ...]:
+def dump_as_asked(case: DecisionInput) -> tuple[Action, ...]:
     """What `ciuic dump` asks for, and its answers."""
     asked = [item for item in case.observation.requests if item.kind is RequestKind.DUMP]
     return tuple(action for request in asked for action in _dump(case, request))
 
 
-def _dump(case: Case, request: Request) -> tuple[Action, ...]:
+def _dump(case: DecisionInput, request: Request) -> tuple[Action, ...]:
     kept, control = case.history.dumps.get(request.id), case.observation.control
     if kept is not None:
         if not kept.nodes:

@@ -6,11 +6,11 @@ from ciuic.states import RunState
 from ciuic.supervisor.core.alerting.resuming import stopped
 from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.actions import Action
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.flush import flush_first, lost_work
 
 
-def stop_for_edits(case: Case) -> tuple[Action, ...]:
+def stop_for_edits(case: DecisionInput) -> tuple[Action, ...]:
     """An ended attempt's heartbeats stay readable after a resume, and say nothing about the next."""
     if not case.seen or case.newest is None or case.newest.ended is not None:
         return ()

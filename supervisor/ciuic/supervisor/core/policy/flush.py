@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from ciuic.formats.protocol.control import OrderKind
 from ciuic.formats.protocol.memory import EARLY
-from ciuic.formats.snapshots.preservation import Ending, Fate, fate
+from ciuic.formats.snapshots.preservation import Ending, SnapshotDisposition, fate
 from ciuic.formats.snapshots.report import Mode
 from ciuic.messages import Message
 from ciuic.states import JobState
@@ -19,19 +19,22 @@ from ciuic.supervisor.core.model.snapshots import (
     step_on_disk,
     unsaved_step,
 )
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 PATIENCE_S = 60.0  # without a byte written; the final fsync on a busy file system takes a while
 
 
-def flush_first(case: Case, ending: Ending = Ending.INTERRUPTED) -> tuple[Action, ...]:
+def flush_first(case: DecisionInput, ending: Ending = Ending.INTERRUPTED) -> tuple[Action, ...]:
     """What comes before the ending; () when nothing does (any more). The order in control.json is the only state."""
     observation, control, newest = case.observation, case.observation.control, case.newest
     if control is None or newest is None or newest.cancel is not None or case.config.supervisor.observe_only:
         return ()
     if not case.seen or case.job_state not in {JobState.RUNNING, JobState.UNKNOWN}:
         return ()
-    if fate(ending, unsaved=_may_be_unsaved(case), corrupt=bool(corruption(case.history))) is not Fate.WRITE:
+    if (
+        fate(ending, unsaved=_may_be_unsaved(case), corrupt=bool(corruption(case.history)))
+        is not SnapshotDisposition.WRITE
+    ):
         return ()
     order, live = f"flush-g{control.generation:04d}", holders(case.history, observation)
     agents = [(seen, beat) for seen, beat in observation.agents if seen.node in live]
@@ -50,7 +53,7 @@ def flush_first(case: Case, ending: Ending = Ending.INTERRUPTED) -> tuple[Action
     return (_wait(case, left_s),) if left_s > 0 else ()
 
 
-def write_early(case: Case) -> tuple[Action, ...]:
+def write_early(case: DecisionInput) -> tuple[Action, ...]:
     """Just before a node's memory runs out: the snapshot, or else a save, while training continues."""
     observation, control = case.observation, case.observation.control
     writes = max((item["writes"] for item in threatened(observation).values()), default=0)
@@ -63,7 +66,7 @@ def write_early(case: Case) -> tuple[Action, ...]:
     return (PassOn(attempt=control.attempt, order=order, kind=kind, reason=Message("host_memory.write")),)
 
 
-def _may_be_unsaved(case: Case) -> bool:
+def _may_be_unsaved(case: DecisionInput) -> bool:
     """A script's newest checkpoint may be that of an earlier training, whose steps say nothing."""
     observation, saved = case.observation, case.observation.checkpoint
     if saved is None or not saved.training:
@@ -71,12 +74,12 @@ def _may_be_unsaved(case: Case) -> bool:
     return any(observation.snapshots[node].step >= 0 for node in holders(case.history, observation))
 
 
-def _wait(case: Case, seconds: float) -> Wait:
+def _wait(case: DecisionInput, seconds: float) -> Wait:
     reason = awaited_room(case.history, case.observation) or Message("recovery.flush")
     return Wait(until=case.now + seconds, reason=reason)
 
 
-def no_room(case: Case) -> Iterator[Condition]:
+def no_room(case: DecisionInput) -> Iterator[Condition]:
     """The job is held until its newest snapshot fits on the disk, also for a flush that the agents have begun."""
     if case.seen and (problem := awaited_room(case.history, case.observation)):
         wait = duration(case.config.checkpoint.disk_full_wait_s)
@@ -90,17 +93,17 @@ def no_room(case: Case) -> Iterator[Condition]:
         )
 
 
-def _room_key(case: Case) -> str:
+def _room_key(case: DecisionInput) -> str:
     return "no-room:{}.{}".format(*case.history.at)
 
 
-def room_was_made(case: Case) -> bool:
+def room_was_made(case: DecisionInput) -> bool:
     """Whether this generation's flush has waited for room, and has found it."""
     waited = _room_key(case) in case.history.open_keys
     return waited and case.observation.flush_results.get(case.observation.attempt) == ""
 
 
-def lost_work(case: Case, ending: Ending = Ending.INTERRUPTED) -> str:
+def lost_work(case: DecisionInput, ending: Ending = Ending.INTERRUPTED) -> str:
     """For the message that ends a run: the work that the ending has cost; "" if there is none."""
     observation, newest = case.observation, case.newest
     if newest is None or not case.seen or case.config.supervisor.observe_only:
@@ -108,9 +111,9 @@ def lost_work(case: Case, ending: Ending = Ending.INTERRUPTED) -> str:
     step = max((report.step for report in observation.snapshots.values()), default=0)
     saved, result = step_on_disk(observation), observation.flush_results.get(newest.number)
     outcome = fate(ending, unsaved=step > saved, corrupt=bool(corruption(case.history)))
-    if outcome is Fate.DISCARD:
+    if outcome is SnapshotDisposition.DISCARD:
         return Message("recovery.discarded", step=step, steps=step - saved)
-    if outcome is not Fate.WRITE or result == "":  # then no complete snapshot was newer
+    if outcome is not SnapshotDisposition.WRITE or result == "":  # then no complete snapshot was newer
         return ""
     reason = result or newest.flush_failure or Message("recovery.flush_unanswered")
     return Message("recovery.lost", step=step, steps=step - saved, reason=reason)

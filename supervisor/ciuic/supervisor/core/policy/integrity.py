@@ -10,7 +10,7 @@ from ciuic.supervisor.core.model.condition import Condition
 from ciuic.supervisor.core.model.context import some
 from ciuic.supervisor.core.model.replay import blames_node, faulty_nodes
 from ciuic.supervisor.core.model.verdict import Stop
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.nodes.placement import awaited, members_in_place
 
 # Kind: severity, and the suffix of the codes of title and advice.
@@ -23,7 +23,7 @@ _ALERTS: dict[str, tuple[str, str]] = {
 }
 
 
-def findings(case: Case) -> Iterator[Condition]:
+def findings(case: DecisionInput) -> Iterator[Condition]:
     """One for each kind of finding and node in the newest attempt, alerted again each time its count has doubled.
 
     Wrong results that were trained on stay.
@@ -54,7 +54,7 @@ def findings(case: Case) -> Iterator[Condition]:
         )
 
 
-def stop_without_replacement(case: Case, failure: Judged) -> Stop | None:
+def stop_without_replacement(case: DecisionInput, failure: Judged) -> Stop | None:
     """A new job would get the same node: on one machine, or if Slurm has returned it despite its exclusion."""
     if not blames_node(failure) or members_in_place(case, failure) or awaited(case, failure):
         return None

@@ -21,7 +21,7 @@ from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.actions import Action
 from ciuic.supervisor.core.model.verdict import Stop
 from ciuic.supervisor.core.policy.budget import stop_reason
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 
 def stop_for_non_finite(history: History, failure: Judged, config: RunConfig) -> Stop | None:
@@ -79,7 +79,7 @@ def _futile(history: History, failure: Judged, config: RunConfig) -> Stop | None
     return None
 
 
-def gets_all_clear(case: Case, notice: Notice) -> bool:
+def gets_all_clear(case: DecisionInput, notice: Notice) -> bool:
     """Not for NaN that was over when it was reported, or that a restart has merely gone back behind."""
     seen = notice.seen
     return KEY not in seen.limits or (
@@ -87,7 +87,7 @@ def gets_all_clear(case: Case, notice: Notice) -> bool:
     )
 
 
-def warn_of_non_finite(case: Case) -> tuple[Action, ...]:
+def warn_of_non_finite(case: DecisionInput) -> tuple[Action, ...]:
     """What the generation's warning has not said: that it became serious, or anything if the generation ended first."""
     found, notice = finding_in(case.observation), notice_in(case.history, case.observation)
     if found is None or found.fatal or (case.failure is not None and KEY in case.failure.limits):

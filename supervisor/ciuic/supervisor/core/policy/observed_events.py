@@ -24,12 +24,12 @@ from ciuic.supervisor.core.detect.gpus import faults_of
 from ciuic.supervisor.core.model.context import distinct_workers, is_training, runs_mute
 from ciuic.supervisor.core.model.dating import dated, happened_at
 from ciuic.supervisor.core.model.goodput import pace_before, steps_to_repeat
-from ciuic.supervisor.core.model.observation import CheckpointLook, Observation
+from ciuic.supervisor.core.model.observation import CheckpointReading, Observation
 from ciuic.supervisor.core.model.snapshots import awaited_room, distrust, resumed_by_user
 from ciuic.supervisor.core.model.status import failed_step
 
 
-def news(history: History, observation: Observation) -> tuple[Body, ...]:
+def new_events(history: History, observation: Observation) -> tuple[Body, ...]:
     """Events to append before this tick's verdict: a checkpoint comes before the failure that follows it."""
     return (
         *_went(history, observation),
@@ -209,7 +209,7 @@ def _checkpoint(history: History, observation: Observation) -> tuple[Body, ...]:
     )
 
 
-def _is_new(found: CheckpointLook, known: CheckpointSeen) -> bool:
+def _is_new(found: CheckpointReading, known: CheckpointSeen) -> bool:
     """A new one lies further, or was written by a later generation after a step back. The same step is no progress.
 
     A custom script's is the newest by time, whatever its step: a script may start over, or begin another training.

@@ -13,7 +13,7 @@ from ciuic.supervisor.core.messages.truncate import duration, one_line
 from ciuic.supervisor.core.model.actions import Action
 from ciuic.supervisor.core.model.condition import Condition
 from ciuic.supervisor.core.model.observation import Observation
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 _FIRST_WAIT_S = 5.0
 _LONGEST_WAIT_S = 600.0
@@ -21,19 +21,19 @@ LINGER_S = 6 * 3600.0
 """A run that is over stays in care so long for its last copy."""
 
 
-def due(case: Case) -> tuple[Kind, ...]:
+def due(case: DecisionInput) -> tuple[Kind, ...]:
     """The copies to make now: something newer is here, the period is over, and a failed try was long enough ago."""
     return tuple(kind for kind in wanted(case.config) if _is_due(case, kind))
 
 
-def pending(case: Case) -> bool:
+def pending(case: DecisionInput) -> bool:
     """Whether a run that is over must be kept in care for its last copies."""
     waited = case.now - case.history.state_at
     missing = any(_is_behind(case.observation, kind) for kind in wanted(case.config))
     return missing and 0 <= waited < LINGER_S
 
 
-def behind(case: Case) -> Iterator[Condition]:
+def behind(case: DecisionInput) -> Iterator[Condition]:
     """The newest checkpoint has been in one place only for too long."""
     for kind, report in _reports(case):
         if not _is_overdue(case, kind, report):
@@ -54,18 +54,18 @@ def behind(case: Case) -> Iterator[Condition]:
         )
 
 
-def all_clears(case: Case) -> Iterator[Action]:
+def all_clears(case: DecisionInput) -> Iterator[Action]:
     for kind, report in _reports(case):
         told = warnings.copy_key(kind, report.was_behind_since) in case.history.open_keys
         if told and not _is_overdue(case, kind, report):
             yield from case.tell(warnings.copy_back(case.history, kind, report))
 
 
-def _reports(case: Case) -> Iterator[tuple[Kind, Report]]:
+def _reports(case: DecisionInput) -> Iterator[tuple[Kind, Report]]:
     return ((kind, report) for kind in wanted(case.config) if (report := case.observation.copies.get(kind)))
 
 
-def _is_overdue(case: Case, kind: Kind, report: Report) -> bool:
+def _is_overdue(case: DecisionInput, kind: Kind, report: Report) -> bool:
     limit = 60 * settings_of(case.config, kind).alert_minutes
     if case.history.state.final and case.local and report.tries > 1:  # its container may exit soon
         limit = 0
@@ -86,7 +86,7 @@ def _is_behind(observation: Observation, kind: Kind) -> bool:
     return report is None or not report._covers(mark, newest.stamp)  # noqa: SLF001
 
 
-def _is_due(case: Case, kind: Kind) -> bool:
+def _is_due(case: DecisionInput, kind: Kind) -> bool:
     if not _is_behind(case.observation, kind):
         return False
     report = case.observation.copies.get(kind)

@@ -17,7 +17,7 @@ from ciuic.supervisor.core.model.snapshots import cannot_write, distrust, restar
 from ciuic.supervisor.core.model.verdict import Stop
 from ciuic.supervisor.core.policy import resuming, storm
 from ciuic.supervisor.core.policy.budget import backoff, jittered, restart_at
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.requests import newest_checkpoint
 from ciuic.supervisor.core.policy.commands.sigterm import leave_to_platform, pause_without_nodes
 from ciuic.supervisor.core.policy.conditions import slurm_silent
@@ -26,13 +26,13 @@ from ciuic.supervisor.core.policy.flush import flush_first, lost_work, room_was_
 from ciuic.supervisor.core.policy.guards import waits_for_variables
 from ciuic.supervisor.core.policy.integrity import stop_without_replacement
 from ciuic.supervisor.core.policy.nodes.placement import (
-    _to_be_replaced,
     awaited,
     excluded,
     held_by_dead_nodes,
     members_in_place,
     out_of_gpus,
     reduction_in_place,
+    to_be_replaced,
     why_not_in_place,
 )
 from ciuic.supervisor.core.policy.rollback import roll_back, stop_or_go
@@ -42,7 +42,7 @@ from ciuic.supervisor.core.policy.terminate import LEAVE_S, close, end_job, endi
 _SUBMIT_FIRST_S = 5.0
 
 
-def submit_again(case: Case) -> tuple[Action, ...]:
+def submit_again(case: DecisionInput) -> tuple[Action, ...]:
     """The newest attempt's submission failed or is in doubt: the same number once more, after a wait."""
     newest = case.newest
     assert newest is not None
@@ -67,7 +67,7 @@ def submit_again(case: Case) -> tuple[Action, ...]:
     return (again,)
 
 
-def submit_next(case: Case) -> tuple[Action, ...]:
+def submit_next(case: DecisionInput) -> tuple[Action, ...]:
     """The newest attempt is over: a new one, when its failure has earned it."""
     newest, failure = case.newest, case.failure
     assert newest is not None
@@ -81,12 +81,12 @@ def submit_next(case: Case) -> tuple[Action, ...]:
     return resuming.stop_without_method(case, failure) or _new_attempt(case, failure)
 
 
-def _new_attempt(case: Case, failure: Judged) -> tuple[Action, ...]:
+def _new_attempt(case: DecisionInput, failure: Judged) -> tuple[Action, ...]:
     order = Submit(attempt=case.next_attempt, reason=failure.reason, exclude=excluded(case))
     return _when_due(case, failure, order)
 
 
-def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
+def answer_failure(case: DecisionInput, failure: Judged) -> tuple[Action, ...]:
     """The newest generation has failed: stop, or restart in place, or end the job for a new attempt."""
     cured = cannot_write(failure) and room_was_made(case)
     stop = None if cured else stop_or_go(case.history, failure, case.config)
@@ -107,7 +107,7 @@ def answer_failure(case: Case, failure: Judged) -> tuple[Action, ...]:
     return _restart(case, failure)
 
 
-def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
+def _restart(case: DecisionInput, failure: Judged) -> tuple[Action, ...]:
     recovering = case.state(RunState.RECOVERING, failure.reason)
     if case.job_over or held_by_dead_nodes(case):
         told = _told(case, failure, "attempt")
@@ -128,7 +128,7 @@ def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
         lasts = len(outage(case.history)) > 1  # the job may not outlive the wait
         ending = Ending.INTERRUPTED if lasts or distrust(case.history) else Ending.NONE
         return (*told, *recovering, *(flush_first(case, ending) or _when_due(case, failure, order)))
-    if absent := _to_be_replaced(case, failure):
+    if absent := to_be_replaced(case, failure):
         return _await_replacement(case, failure, absent)
     first = evidence_first(case, failure)
     if first:
@@ -140,7 +140,7 @@ def _restart(case: Case, failure: Judged) -> tuple[Action, ...]:
     return (*_told(case, failure, "attempt"), *recovering, *(flush_first(case) or _leave(case, failure)))
 
 
-def _await_replacement(case: Case, failure: Judged, absent: tuple[str, ...]) -> tuple[Action, ...]:
+def _await_replacement(case: DecisionInput, failure: Judged, absent: tuple[str, ...]) -> tuple[Action, ...]:
     """The attempt stays, with the snapshots in its memory. They are also written, in case the other nodes go too."""
     reason = Message("platform.waiting", nodes=some(absent), count=len(absent), total=case.config.job.nodes)
     lost = any(seen.node in absent and not case.is_fresh(seen) for seen, _ in case.observation.agents)
@@ -152,7 +152,7 @@ def _await_replacement(case: Case, failure: Judged, absent: tuple[str, ...]) -> 
     )
 
 
-def _leave(case: Case, failure: Judged) -> tuple[Action, ...]:
+def _leave(case: DecisionInput, failure: Judged) -> tuple[Action, ...]:
     """The job must end before a new attempt may start. Only what the queue is sure of ends anything."""
     since = case.since_failure_s
     match case.job_state:
@@ -187,7 +187,7 @@ def _leave(case: Case, failure: Judged) -> tuple[Action, ...]:
             return end_job(case, Message("policy.new_attempt", why=why, reason=failure.reason))
 
 
-def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Action, ...]:
+def _when_due(case: DecisionInput, failure: Judged, action: Submit | Prepare) -> tuple[Action, ...]:
     """The action, or the wait that comes before it."""
     at = restart_at(case.history, failure, case.failed_at, case.config.supervisor, case.now)
     if at > case.now:
@@ -199,7 +199,7 @@ def _when_due(case: Case, failure: Judged, action: Submit | Prepare) -> tuple[Ac
     return (*roll_back(case, failure), action)
 
 
-def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
+def _give_up(case: DecisionInput, failure: Judged, stop: Stop) -> tuple[Action, ...]:
     recorded = can(case.observation, case.config, Capability.RESUME_RECORD)
     known = recorded or (case.observation.checkpoint is not None and case.history.resume_method == "hook")
     saved = newest_checkpoint(case.observation) if known and "verified" not in failure.limits else ""
@@ -213,7 +213,7 @@ def _give_up(case: Case, failure: Judged, stop: Stop) -> tuple[Action, ...]:
     return resuming.await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 
-def _told(case: Case, failure: Judged, way: str, reduced: str = "") -> tuple[Action, ...]:
+def _told(case: DecisionInput, failure: Judged, way: str, reduced: str = "") -> tuple[Action, ...]:
     """Told before the effect: killed in between, nobody stays uninformed."""
     avoided = tuple(case.suspects[node] for node in failure.nodes if node in case.suspects)
     history, observation, config = case.history, case.observation, case.config

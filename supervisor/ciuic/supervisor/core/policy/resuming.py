@@ -19,8 +19,8 @@ from ciuic.supervisor.core.model.observation import CheckpointNote, Observation,
 from ciuic.supervisor.core.model.precautions import PARKING, WITHOUT
 from ciuic.supervisor.core.model.progress_sources import has_signal, signal_of
 from ciuic.supervisor.core.model.status import failed_step
-from ciuic.supervisor.core.policy.budget import _START_S, _at_start
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.budget import START_S, at_start
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.flush import flush_first, lost_work
 from ciuic_hook.shared.programs import OBSERVED, Found
 from ciuic_hook.shared.saves.ledger import OBJECTIONS, is_resumed
@@ -45,7 +45,7 @@ def resume_method(observation: Observation, history: History, config: RunConfig)
 
 def would_start_over(observation: Observation, history: History, config: RunConfig) -> bool:
     """Whether another start, even one that a user asks for, could overwrite what the program has saved."""
-    if config.checkpoint.without_resume != "stop" or not _lacks_method(observation, history, config):
+    if config.checkpoint.without_resume != "stop" or not lacks_method(observation, history, config):
         return False
     if history.trained_without_resume or history.resume_method:
         return history.trained_without_resume
@@ -54,7 +54,7 @@ def would_start_over(observation: Observation, history: History, config: RunConf
     return not expected and any(_may_have_saved(history, item) for item in history.generations)
 
 
-def _lacks_method(observation: Observation, history: History, config: RunConfig) -> bool:
+def lacks_method(observation: Observation, history: History, config: RunConfig) -> bool:
     custom = Capability.RESUME_RECORD not in presumed(config)
     return custom and resume_method(observation, history, config) in {NONE, ""}
 
@@ -65,13 +65,14 @@ def _may_have_saved(history: History, generation: GenerationHistory) -> bool:
         return False
     if (failure := generation.failure) is None:
         return (
-            generation is history.generation(*history.at)
-            and history.state_at - generation.went_at >= _START_S
+            generation is history.generation(*history.at) and history.state_at - generation.went_at >= START_S
         )
-    return not (failure.cause in _BEFORE_TRAINING and failure.step <= 0 and _at_start(history, failure))
+    return not (failure.cause in _BEFORE_TRAINING and failure.step <= 0 and at_start(history, failure))
 
 
-def news(history: History, observation: Observation, config: RunConfig) -> tuple[ResumeMethodFound, ...]:
+def new_events(
+    history: History, observation: Observation, config: RunConfig
+) -> tuple[ResumeMethodFound, ...]:
     """A change of the method, where the answer to a failure depends on it."""
     if config.checkpoint.without_resume != "stop" and not history.resume_method:
         return ()
@@ -80,7 +81,7 @@ def news(history: History, observation: Observation, config: RunConfig) -> tuple
     return (ResumeMethodFound(method=method, reason=reason),) if changed else ()
 
 
-def risks(case: Case) -> Iterator[Condition]:
+def risks(case: DecisionInput) -> Iterator[Condition]:
     """What would keep the run from continuing after a failure."""
     history, facts = case.history, case.observation.resume or ResumeFacts()
     place = "a{:04d}-g{:04d}".format(*history.at)
@@ -108,16 +109,16 @@ def risks(case: Case) -> Iterator[Condition]:
         yield Condition(kind="split_save", reason=reason, key=f"resume:split:{place}", title=title, asks=True)
 
 
-def all_clear(case: Case) -> tuple[Action, ...]:
+def all_clear(case: DecisionInput) -> tuple[Action, ...]:
     over = alerts.NO_METHOD in case.history.open_keys and not _would_stop(case)
     return case.tell(alerts.method_found(case.history)) if over else ()
 
 
-def _would_stop(case: Case) -> bool:
+def _would_stop(case: DecisionInput) -> bool:
     return case.history.resume_method == NONE and case.config.checkpoint.without_resume == "stop"
 
 
-def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
+def stop_for_checkpoint(case: DecisionInput) -> tuple[Action, ...]:
     """The newest generation cannot continue, or has not continued, from the newest checkpoint."""
     facts, newest = case.observation.resume or ResumeFacts(), case.newest
     check, run = case.generation.check if case.generation else None, case.history.run
@@ -165,7 +166,7 @@ def stop_for_checkpoint(case: Case) -> tuple[Action, ...]:
     return flush_first(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 
-def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
+def stop_without_method(case: DecisionInput, failure: Judged) -> tuple[Action, ...]:
     """Instead of a restart that would begin at step 0."""
     config, generation = case.config, case.generation
     started = generation is not None and generation.went_at is not None
@@ -175,7 +176,7 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
     method, why = _method(case.observation, case.history, config)
     facts = case.observation.resume or ResumeFacts()
     unparked = (
-        failure.limits.get(WITHOUT) == PARKING and facts.only_imported and _at_start(case.history, failure)
+        failure.limits.get(WITHOUT) == PARKING and facts.only_imported and at_start(case.history, failure)
     )
     if method not in {NONE, ""} or (
         not method and (facts.expected or unparked or _lost_at_start(case, failure))
@@ -195,14 +196,14 @@ def stop_without_method(case: Case, failure: Judged) -> tuple[Action, ...]:
     return await_records(case) or (*case.tell(alert), *case.state(RunState.FAILED, reason))
 
 
-def _lost_at_start(case: Case, failure: Judged) -> bool:
+def _lost_at_start(case: DecisionInput, failure: Judged) -> bool:
     """Whether the machine went down before the program could show how it resumes, or save anything."""
     facts, workers = case.observation.resume or ResumeFacts(), case.observation.workers
-    young = all(not has_signal(worker) and worker.idle_s < _START_S for _, worker in workers)
+    young = all(not has_signal(worker) and worker.idle_s < START_S for _, worker in workers)
     return case.local and failure.cause == Cause.NODE_FAILURE and young and not facts.wrote
 
 
-def await_records(case: Case) -> tuple[Action, ...]:
+def await_records(case: DecisionInput) -> tuple[Action, ...]:
     """Before giving up: a checkpoint from the program's last moment may change the answer."""
     if case.observation.resume is None or not 0 <= case.since_failure_s < _RECORDED_S:
         return ()
@@ -266,7 +267,7 @@ def _undeclared(config: RunConfig) -> str:
     return Message("resume.no_pattern") if config.checkpoint.resume_args else Message("resume.undeclared")
 
 
-def _marked_behind(case: Case, facts: ResumeFacts) -> CheckpointNote | None:
+def _marked_behind(case: DecisionInput, facts: ResumeFacts) -> CheckpointNote | None:
     """The script's own reports show it, if the numbers in its checkpoints' names are such steps too."""
     given, observation, history = facts.given, case.observation, case.history
     if given is None or given.step is None or not case.config.checkpoint.protect or not history.open_failure:

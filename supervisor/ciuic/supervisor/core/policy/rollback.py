@@ -14,7 +14,7 @@ from ciuic.supervisor.core.model.replay import Answer, answer_of, is_confirmed
 from ciuic.supervisor.core.model.verdict import Stop
 from ciuic.supervisor.core.model.warm import failed_warm_start
 from ciuic.supervisor.core.policy.budget import stop_reason
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.non_finite import stop_for_non_finite
 
 _ENDS = {
@@ -54,7 +54,7 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
     )
 
 
-def roll_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
+def roll_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
     """Before the restart: the newest checkpoint before the step, and its data jumped from now on. Once a failure."""
     window, history = jumped_window(failure, case.config), case.history
     if window is None:
@@ -73,7 +73,7 @@ def roll_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
     )
 
 
-def _only_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
+def _only_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
     """The program does not tell which data it was: go back before the step, and jump nothing."""
     back = failure.verdict == VerdictKind.DIVERGED and case.history.max_step != failure.step
     if not back:
@@ -88,7 +88,7 @@ def _only_back(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
     )
 
 
-def _to_verified(case: Case, failure: Judged) -> tuple[SetBounds, ...]:
+def to_verified(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
     """After a failed cross-check or a suspect checkpoint, no start may use a state after the verified step."""
     history, verified = case.history, failure.limits.get("verified")
     if verified is None:

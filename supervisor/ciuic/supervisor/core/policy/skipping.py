@@ -7,10 +7,10 @@ from ciuic.supervisor.core.messages.batches import refusal, skipped
 from ciuic.supervisor.core.model.actions import Answer, SetBounds
 from ciuic.supervisor.core.model.batches import batch_of, last_failure, may_help, obstacle, was_skipped
 from ciuic.supervisor.core.model.verdict import Stop
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 
-def _skip(case: Case, failure: Judged, by: str = "") -> SetBounds:
+def _skip(case: DecisionInput, failure: Judged, by: str = "") -> SetBounds:
     history, batch = case.history, batch_of(failure)
     assert batch is not None
     windows = [(batch.window[0], batch.window[1])] if batch.window else []
@@ -25,14 +25,14 @@ def _skip(case: Case, failure: Judged, by: str = "") -> SetBounds:
     )
 
 
-def skip_instead(case: Case, failure: Judged, stop: Stop | None) -> tuple[SetBounds, ...]:
+def skip_instead(case: DecisionInput, failure: Judged, stop: Stop | None) -> tuple[SetBounds, ...]:
     """In place of a stop for a failure that has come back."""
     repeated = stop is not None and code_of(getattr(stop.en, "args", {}).get("what", "")) == "policy.repeated"
     allowed = sum(not item["by"] for item in case.history.skips) < case.config.supervisor.max_skipped_batches
     return (_skip(case, failure),) if repeated and allowed and may_help(case.history, failure) else ()
 
 
-def refuse_skip(case: Case, request: Request) -> tuple[Answer, ...]:
+def refuse_skip(case: DecisionInput, request: Request) -> tuple[Answer, ...]:
     """The answer to a resume that asks for an impossible skip."""
     history = case.history
     failure = last_failure(history)
@@ -44,7 +44,7 @@ def refuse_skip(case: Case, request: Request) -> tuple[Answer, ...]:
     )
 
 
-def skip_as_asked(case: Case, request: Request) -> tuple[SetBounds, ...]:
+def skip_as_asked(case: DecisionInput, request: Request) -> tuple[SetBounds, ...]:
     """Before the resume, once."""
     failure = last_failure(case.history)
     if not request.args.get("skip_batch") or failure is None or was_skipped(case.history, failure):

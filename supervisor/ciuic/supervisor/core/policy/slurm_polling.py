@@ -13,19 +13,19 @@ from ciuic.supervisor.core.model.actions import (
     Prepare,
     SetBounds,
     SetState,
+    StartCold,
     TakeEvidence,
     Tell,
     Wait,
-    _StartCold,
 )
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.observation import Observation
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 SILENT_S = 30.0  # a controller under load takes ten
 
 # They reach agents through the run directory, or only people: nothing of them is the queue's.
-_WITHIN_THE_JOB = (Prepare, _StartCold, Go, SetBounds, TakeEvidence, Flush, PassOn, Answer, Tell, Wait)
+_WITHIN_THE_JOB = (Prepare, StartCold, Go, SetBounds, TakeEvidence, Flush, PassOn, Answer, Tell, Wait)
 
 
 def silent(observation: Observation) -> bool:
@@ -33,7 +33,7 @@ def silent(observation: Observation) -> bool:
     return observation.job.state is JobState.UNKNOWN and observation.job.age_s >= SILENT_S
 
 
-def news(history: History, observation: Observation) -> tuple[Body, ...]:
+def new_events(history: History, observation: Observation) -> tuple[Body, ...]:
     """That it is silent, once; and that it answers again."""
     job = observation.job
     if history.queue_silent is None:
@@ -60,7 +60,7 @@ def _within_the_job(action: Action) -> bool:
 _PATIENCE_S = 60.0  # what the queue has not said by then is not hurried by asking
 
 
-def waits_for_queue(case: Case) -> bool:
+def waits_for_queue(case: DecisionInput) -> bool:
     """Whether a failure is unanswered, a job was told to end, or all agents have just fallen silent together."""
     newest = case.newest
     if newest is None or newest.ended is not None or not case.seen or case.job_over:
@@ -72,7 +72,7 @@ def waits_for_queue(case: Case) -> bool:
     waited = [case.since_failure_s] if case.failure is not None else []
     if newest.cancelled_at is not None:
         waited.append(case.now - newest.cancelled_at)
-    look = Look(observation=case.observation, history=case.history, config=case.config, now=case.now)
+    look = JudgeInput(observation=case.observation, history=case.history, config=case.config, now=case.now)
     if case.verdict.kind is VerdictKind.SAVED or job_terminated(look):
         waited.append(case.observation.exits_seen_s or 0.0)
     if looks_stopped(look):
@@ -80,7 +80,7 @@ def waits_for_queue(case: Case) -> bool:
     return any(0 <= since_s < _PATIENCE_S for since_s in (*waited, _silent_together_s(case)))
 
 
-def _silent_together_s(case: Case) -> float:
+def _silent_together_s(case: DecisionInput) -> float:
     """For how long no agent of this attempt has been seen to live; negative while one is."""
     ours = [seen.silent_s for seen, _ in case.observation.agents]
     return min(ours) - case.fresh_s if ours else -1.0

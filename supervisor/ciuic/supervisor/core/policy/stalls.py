@@ -16,9 +16,9 @@ from ciuic.supervisor.core.detect.timeouts import usual_of
 from ciuic.supervisor.core.messages.events import summary
 from ciuic.supervisor.core.model.actions import Action, TakeEvidence
 from ciuic.supervisor.core.model.condition import Condition
-from ciuic.supervisor.core.model.context import Look
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.observation import Observation
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 _ALERT_SHARE = 0.5  # of the grace period; shorter stalls are only shown and journalled
 
@@ -38,7 +38,9 @@ def ended(history: History, observation: Observation, config: RunConfig) -> tupl
         return ()
     if observation.step <= stall.seen.step:
         # Suspects and verdict can change without progress. The idle time only falls with it.
-        found = standstill_of(Look(observation=observation, history=history, config=config, now=stall.at))
+        found = standstill_of(
+            JudgeInput(observation=observation, history=history, config=config, now=stall.at)
+        )
         if found is None or found.idle_s >= stall.seen.limits["stalled_s"]:
             return ()
     return (
@@ -65,7 +67,7 @@ def _longest_s(stall: Notice, observation: Observation) -> float:
     )
 
 
-def respond(case: Case) -> tuple[Action, ...]:
+def respond(case: DecisionInput) -> tuple[Action, ...]:
     """The dump of a stall that lasts, or the all-clear of one that was alerted."""
     history, stall = case.history, case.history.open_stall
     told = [item for item in history.stalls if item.over is not None and item.key in history.open_keys]
@@ -73,7 +75,7 @@ def respond(case: Case) -> tuple[Action, ...]:
     return (*actions, *_dump(case, stall)) if stall and case.verdict.kind is VerdictKind.STALLED else actions
 
 
-def _dump(case: Case, stall: Notice) -> tuple[Action, ...]:
+def _dump(case: DecisionInput, stall: Notice) -> tuple[Action, ...]:
     control, order = case.observation.control, stall.dump_order
     if control is None or order in case.history.dumps or any(item.id == order for item in control.orders):
         return ()
@@ -94,7 +96,7 @@ def _all_clear(history: History, stall: Notice) -> AlertQueued:
     )
 
 
-def lasting(case: Case) -> Iterator[Condition]:
+def lasting(case: DecisionInput) -> Iterator[Condition]:
     stall, verdict, evidence = case.history.open_stall, case.verdict, stall_evidence(case.history)
     if stall is None or verdict.kind is not VerdictKind.STALLED:
         return

@@ -6,7 +6,7 @@ from ciuic.states import JobState
 from ciuic.supervisor.core.model.observation import Observation
 
 
-def news(history: History, observation: Observation, now: float) -> tuple[Body, ...]:
+def new_events(history: History, observation: Observation, now: float) -> tuple[Body, ...]:
     """The start and the end of a suspension. A new supervisor confirms one that it finds open."""
     attempt, job = history.newest, observation.job
     if attempt is None or attempt.ended or attempt.number != observation.attempt:

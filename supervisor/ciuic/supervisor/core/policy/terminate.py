@@ -6,7 +6,7 @@ from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.alerting import warnings
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.actions import Action, Cancel, CloseAttempt, Wait
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.sigterm import LEFT_TO_PLATFORM, NODES_MISSING
 from ciuic.supervisor.core.policy.flush import flush_first
 
@@ -16,7 +16,7 @@ STUCK_S = 900.0
 LEAVE_S = 600.0  # agents leave together within this time after the first is done
 
 
-def end_job(case: Case, reason: str, ending: Ending = Ending.INTERRUPTED) -> tuple[Action, ...]:
+def end_job(case: DecisionInput, reason: str, ending: Ending = Ending.INTERRUPTED) -> tuple[Action, ...]:
     """Bring the newest attempt's job to its end. Each stage once: the alerts in the journal are the memory.
 
     Killed between the intent and its effect, the job is not told until the next stage: a minute late, and no harm.
@@ -45,7 +45,7 @@ def end_job(case: Case, reason: str, ending: Ending = Ending.INTERRUPTED) -> tup
     )
 
 
-def ending(case: Case, since: float) -> tuple[Action, ...]:
+def ending(case: DecisionInput, since: float) -> tuple[Action, ...]:
     """Nothing makes a job that is ending end sooner. When it takes too long people are told."""
     attempt = case.newest
     assert attempt is not None
@@ -56,7 +56,7 @@ def ending(case: Case, since: float) -> tuple[Action, ...]:
     return (*told, Wait(until=case.now + case.config.supervisor.queue_s, reason=Message("policy.job_ending")))
 
 
-def close(case: Case, reason: str) -> tuple[Action, ...]:
+def close(case: DecisionInput, reason: str) -> tuple[Action, ...]:
     """Record that the job is over. The run's state was recorded before: after `resume` it must not read as pending."""
     attempt = case.newest
     assert attempt is not None
@@ -64,7 +64,7 @@ def close(case: Case, reason: str) -> tuple[Action, ...]:
     return (CloseAttempt(attempt=attempt.number, job_state=word, reason=reason),)
 
 
-def clean_up(case: Case) -> tuple[Action, ...]:
+def clean_up(case: DecisionInput) -> tuple[Action, ...]:
     """The run is over: what is left of its job goes, at its own pace where that is enough."""
     attempt = case.newest
     if attempt is None or attempt.ended is not None:
@@ -80,7 +80,7 @@ def clean_up(case: Case) -> tuple[Action, ...]:
     )
 
 
-def _let_go(case: Case) -> tuple[Action, ...]:
+def _let_go(case: DecisionInput) -> tuple[Action, ...]:
     state, since = case.history.state, case.history.state_at
     leaves_by_itself = state in {RunState.COMPLETED, RunState.PAUSED} and code_of(
         case.history.reason

@@ -13,7 +13,7 @@ from ciuic.supervisor.core.model.actions import Action, Tell
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.model.verdict import Verdict
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.sigterm import leave_to_platform
 from ciuic.supervisor.core.policy.decide import decide
 from ciuic.supervisor.core.policy.flush import flush_first
@@ -25,7 +25,7 @@ def is_tolerated(verdict: Verdict, observation: Observation) -> bool:
     return not pausing and verdict.kind in {VerdictKind.HUNG, VerdictKind.TOO_SLOW, VerdictKind.DIVERGED}
 
 
-def decide_unmanaged(case: Case) -> tuple[Action, ...]:
+def decide_unmanaged(case: DecisionInput) -> tuple[Action, ...]:
     history, observation, config, verdict = case.history, case.observation, case.config, case.verdict
     policy = config.supervisor.model_copy(update={"observe_only": False})
     saves = config.checkpoint.model_copy(update={"without_resume": "restart"})  # as it would without ciuic

@@ -10,7 +10,7 @@ from ciuic.supervisor.core.alerting.alert import alert_of
 from ciuic.supervisor.core.detect.batches import skip_warnings
 from ciuic.supervisor.core.detect.disk import disk_warnings
 from ciuic.supervisor.core.detect.failing_save import failing_save
-from ciuic.supervisor.core.detect.gpus import _contained_errors
+from ciuic.supervisor.core.detect.gpus import contained_errors
 from ciuic.supervisor.core.detect.kills import kill_warnings
 from ciuic.supervisor.core.detect.loss_jump import loss_jumps
 from ciuic.supervisor.core.detect.memory import memory_warning
@@ -18,11 +18,11 @@ from ciuic.supervisor.core.detect.shared_folder import shared_folder
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.actions import Action, Tell
 from ciuic.supervisor.core.model.condition import Condition
-from ciuic.supervisor.core.model.context import Look
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.model.context import JudgeInput
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 # Each yields what holds now: a warning, or its withdrawal. A topic that it leaves out stays as it is.
-SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
+SOURCES: tuple[Callable[[JudgeInput], Iterable[Warned]], ...] = (
     skip_warnings,
     kill_warnings,
     loss_jumps,
@@ -30,18 +30,18 @@ SOURCES: tuple[Callable[[Look], Iterable[Warned]], ...] = (
     memory_warning,
     failing_save,
     shared_folder,
-    _contained_errors,
+    contained_errors,
 )
 
 
-def news(look: Look) -> Iterator[Warned]:
+def new_events(inputs: JudgeInput) -> Iterator[Warned]:
     for source in SOURCES:
         yield from (
-            item for item in source(look) if bool(item.reason) != (item.topic in look.history.warnings)
+            item for item in source(inputs) if bool(item.reason) != (item.topic in inputs.history.warnings)
         )
 
 
-def standing(case: Case) -> Iterator[Condition]:
+def standing(case: DecisionInput) -> Iterator[Condition]:
     return map(_condition, case.history.warnings.values())
 
 

@@ -18,8 +18,8 @@ from ciuic.states import JobState, Phase, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.events import DESCRIPTIONS
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.metrics_window import Curve, CurveLook, Pace, row_from
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.metrics_window import Curve, MetricsSeen, Pace, row_from
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy import notices
 from ciuic.supervisor.core.policy.decide import decide
@@ -156,7 +156,7 @@ def test_a_size_that_would_not_fit_is_not_tried(job, reported, outcome):
 
 
 def test_a_node_that_stays_lost_is_no_failure():
-    taken = JobLook(state=JobState.RUNNING, job_id="77", nodes=ALL[:3])
+    taken = QueueReading(state=JobState.RUNNING, job_id="77", nodes=ALL[:3])
     for observation in (after_loss(), after_loss(job=taken)):
         assert judge(observation, fold(events(*FULL, *THREE)), config(), NOW).kind is VerdictKind.HEALTHY
 
@@ -190,7 +190,7 @@ def test_a_size_that_fails_leads_to_a_full_job_and_never_ends_the_run(changes):
     assert (
         "could not train on 3 of 4 nodes" in answer(after_loss(), settings, *THREE, failed)[do.Cancel].reason
     )
-    ended = after_loss(job=JobLook(state=JobState.ENDED_CANCELLED, job_id="77"))
+    ended = after_loss(job=QueueReading(state=JobState.ENDED_CANCELLED, job_id="77"))
     done = answer(ended, settings, *THREE, failed, ev.CancelIntended(attempt=1, reason=""))
     assert (done[do.Submit].attempt, done[do.Submit].exclude) == (2, ("n3",))
 
@@ -237,7 +237,7 @@ def test_learned_timeouts_grow_with_the_load_of_a_node():
 
 def curve(generation, usual_s, recent_s):
     pace = Pace(usual_s=usual_s, spread_s=0.0, recent_s=recent_s, recent_for_s=200.0, since=5, tokens=2048.0)
-    return CurveLook(attempt=1, generation=generation, step=10, pace=pace)
+    return MetricsSeen(attempt=1, generation=generation, step=10, pace=pace)
 
 
 def test_the_step_time_of_fewer_nodes_is_a_new_baseline():
@@ -246,7 +246,7 @@ def test_the_step_time_of_fewer_nodes_is_a_new_baseline():
         generation, ranks, seconds = (1, 4, 2.0) if step < 200 else (2, 3, 3.0)
         row = {"step": step, "step_s": seconds, "global_batch": 16, "micro_steps": 1, "ranks": ranks}
         found.add(row_from(row, (1, generation)))
-    pace = found.look(slow_s=180.0, sigma=6.0, least_scale=1.0).pace
+    pace = found.poll(slow_s=180.0, sigma=6.0, least_scale=1.0).pace
     assert (pace.usual_s, pace.recent_s) == (3.0, 3.0)
 
     slow = look(curve=curve(1, 2.0, 3.0))

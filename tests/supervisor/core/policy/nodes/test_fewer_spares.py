@@ -4,7 +4,7 @@ from ciuic.formats.journal.replay import fold
 from ciuic.states import JobState
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook
+from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.policy.decide import decide
 from tests.supervisor.core.make import BEGUN, NOW, events, history, seen
 from tests.supervisor.core.world import small_config
@@ -19,7 +19,7 @@ def act(past, observation, config=ONE_SPARE):
 def waiting(reason, *more, state=JobState.PENDING, age_s=10, config=ONE_SPARE):
     past = fold(events(*BEGUN[:3], *more, at=NOW - age_s))
     return act(
-        past, seen(nodes=(), members=(), job=JobLook(state=state, reason=f"PENDING: {reason}")), config
+        past, seen(nodes=(), members=(), job=QueueReading(state=state, reason=f"PENDING: {reason}")), config
     )
 
 
@@ -49,7 +49,7 @@ def test_the_alert_waits_for_slurm_to_name_the_limit():
 
 def test_a_job_that_trains_with_fewer_spares_says_so_once():
     def training(*nodes):
-        return seen(job=JobLook(state=JobState.RUNNING, nodes=nodes))
+        return seen(job=QueueReading(state=JobState.RUNNING, nodes=nodes))
 
     (tell,) = act(history(), training("n0", "n1"))
     assert "0 of 1 spare" in tell.alert.text["en"]

@@ -8,7 +8,7 @@ import pytest
 from ciuic.states import AgentPhase, JobState, RunState
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.observation import JobLook, NodeSeen
+from ciuic.supervisor.core.model.observation import NodeSeen, QueueReading
 from ciuic.supervisor.core.policy.decide import decide
 from tests.codes import has
 from tests.matrix import cases
@@ -62,11 +62,11 @@ def test_a_spare_that_is_lost_too_is_not_waited_for_long() -> None:
 
 LOST = failure(verdict="node-lost", cause="node-failure", signature="", nodes=("n1",), suspects=(1,))
 GONE = node(1, silent_s=30.0)
-RUNNING = JobLook(state=JobState.RUNNING, job_id="77", nodes=("n0", "n2"))
+RUNNING = QueueReading(state=JobState.RUNNING, job_id="77", nodes=("n0", "n2"))
 IN_PLACE, WAITS, NEW_ATTEMPT = "prepare", "wait", "cancel"
 
 
-def answer(*others: NodeSeen, job: JobLook = RUNNING, after_s: float = 1.0, **changes) -> str:
+def answer(*others: NodeSeen, job: QueueReading = RUNNING, after_s: float = 1.0, **changes) -> str:
     past = history(LOST)
     at = past.newest.newest.failed_at + after_s
     look = seen(node(0), GONE, *others, job=job, **changes)
@@ -83,7 +83,7 @@ def answer(*others: NodeSeen, job: JobLook = RUNNING, after_s: float = 1.0, **ch
     [
         (bare(2), {}, IN_PLACE),
         (bare(2), {"job": replace(RUNNING, nodes=())}, IN_PLACE),
-        (bare(2), {"job": JobLook(state=JobState.UNKNOWN)}, IN_PLACE),
+        (bare(2), {"job": QueueReading(state=JobState.UNKNOWN)}, IN_PLACE),
         (bare(2, phase=AgentPhase.STARTING), {}, IN_PLACE),
         (bare(2, silent_s=4.0), {}, WAITS),
         (bare(2, silent_s=4.0), {"job": replace(RUNNING, nodes=())}, WAITS),

@@ -16,13 +16,13 @@ from ciuic.formats.snapshots.wire import SnapshotError
 from ciuic.trainer.checkpointing.host_copy import HostCopies
 from ciuic.trainer.reshape.partitions import inner_optimizer
 from ciuic.trainer.runtime.safe_load import safe_load
-from ciuic.trainer.runtime.shared_reads import Team
+from ciuic.trainer.runtime.shared_reads import SharedReads
 from ciuic.trainer.runtime.worker import Worker
 from ciuic_hook.shared.snapshots.capture import View
 from ciuic_hook.shared.snapshots.reading import ask
 
 
-def find_snapshot(worker: Worker, team: Team) -> Search:
+def find_snapshot(worker: Worker, team: SharedReads) -> Search:
     """On rank 0: the newest snapshot that this generation may use. A rollback uses checkpoints only."""
     if worker.generation == 1 or worker.bounds.max_step >= 0 or os.environ.get(DISK_ONLY_VARIABLE):
         return Search()

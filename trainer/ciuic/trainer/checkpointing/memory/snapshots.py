@@ -20,7 +20,7 @@ from ciuic_hook.shared.snapshots.capture import on_its_own, replaced
 from ciuic_hook.shared.snapshots.schedule import Boundary, Risks
 from ciuic_hook.shared.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.shared.training.retry import Retry
-from ciuic_progress import WorkerPage
+from ciuic_progress import ProgressRecord
 
 
 class _Collector(TorchCheckpointEngine):  # type: ignore[misc]
@@ -51,13 +51,13 @@ def _remember_structure(engine: Any) -> None:
         engine.optimizer._zero3_partition_group_metadata = cache(groups)  # noqa: SLF001
 
 
-class Snapshots(SnapshotWriter):
+class EngineSnapshots(SnapshotWriter):
     """This rank's snapshots of a DeepSpeed engine."""
 
     _client_type = SnapshotClient
 
     def __init__(
-        self, wanted: Checkpoint, engine: Any, ranks: Ranks, page: WorkerPage, *, resumed: str = ""
+        self, wanted: Checkpoint, engine: Any, ranks: Ranks, page: ProgressRecord, *, resumed: str = ""
     ) -> None:
         interval = wanted.memory_interval_steps if wanted.memory else None
         super().__init__(ranks.rank, ranks.device, page, interval=interval, resumed=resumed)

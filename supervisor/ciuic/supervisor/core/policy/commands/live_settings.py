@@ -10,25 +10,25 @@ from ciuic.supervisor.core.messages.events import user
 from ciuic.supervisor.core.model.actions import Action, Answer, PassOn
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.progress_sources import signal_of
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.profiles import order as profile
 from ciuic.supervisor.core.policy.commands.profiles import refused
 
 
-def set_as_asked(case: Case) -> tuple[Action, ...]:
+def set_as_asked(case: DecisionInput) -> tuple[Action, ...]:
     """The answers to what was asked, and control.json when it lags behind the journal."""
     asked = [item for item in case.observation.requests if item.kind is RequestKind.SET]
     return (*_pass_on(case), *(action for request in asked for action in _set(case, request)))
 
 
-def _pass_on(case: Case) -> tuple[Action, ...]:
+def _pass_on(case: DecisionInput) -> tuple[Action, ...]:
     control = case.observation.control
     if control is None or not case.seen or dict(control.hot) == dict(case.history.hot):
         return ()
     return (PassOn(attempt=control.attempt, reason=told(case.history.hot)),)
 
 
-def _set(case: Case, request: Request) -> tuple[Action, ...]:
+def _set(case: DecisionInput, request: Request) -> tuple[Action, ...]:
     try:
         values, once = checked(request.settings, case.config)
     except ValueError as error:
@@ -55,7 +55,7 @@ def _set(case: Case, request: Request) -> tuple[Action, ...]:
     return (*(_order(case, request, kind) for kind in once), answer, *on)
 
 
-def _impossible(case: Case, once: tuple[str, ...]) -> str:
+def _impossible(case: DecisionInput, once: tuple[str, ...]) -> str:
     if "profile" in once and (problem := refused(case, {})):
         return problem
     if "checkpoint" in once and (
@@ -65,7 +65,7 @@ def _impossible(case: Case, once: tuple[str, ...]) -> str:
     return ""
 
 
-def _order(case: Case, request: Request, kind: str) -> PassOn:
+def _order(case: DecisionInput, request: Request, kind: str) -> PassOn:
     control, reason = case.observation.control, Message("request.by", by=user(request.by))
     assert control is not None
     if kind == OrderKind.PROFILE:

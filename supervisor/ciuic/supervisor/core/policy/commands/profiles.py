@@ -15,7 +15,7 @@ from ciuic.supervisor.core.messages.ranks import some_ranks
 from ciuic.supervisor.core.model.actions import Action, Answer, PassOn
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.context import launched, launched_ranks
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 MOST_RANKS = 8
 MOST_STEPS = 20
@@ -23,13 +23,13 @@ _SUSPECTS = 3
 _TOLD = 4
 
 
-def profile_as_asked(case: Case) -> tuple[Action, ...]:
+def profile_as_asked(case: DecisionInput) -> tuple[Action, ...]:
     """What `ciuic profile` asks for with its answers, what slowness asks for, and control.json up to the journal."""
     asked = [item for item in case.observation.requests if item.kind is RequestKind.PROFILE]
     return (*_again(case), *(action for item in asked for action in _profile(case, item)), *_slow(case))
 
 
-def kept_for(case: Case, request: Request) -> Answer | None:
+def kept_for(case: DecisionInput, request: Request) -> Answer | None:
     """The answer when the profile is there."""
     kept = next((item for item in case.history.profiles if item.order == request.id), None)
     if kept is None:
@@ -42,7 +42,7 @@ def kept_for(case: Case, request: Request) -> Answer | None:
     )
 
 
-def _profile(case: Case, request: Request) -> tuple[Action, ...]:
+def _profile(case: DecisionInput, request: Request) -> tuple[Action, ...]:
     kept, asked = kept_for(case, request), case.history.profiles_asked.get(request.id)
     if kept is not None:
         return (kept,)
@@ -59,7 +59,7 @@ def _profile(case: Case, request: Request) -> tuple[Action, ...]:
     return (order(case, request.id, Message("request.by", by=user(request.by)), steps, ranks),)
 
 
-def refused(case: Case, args: Mapping[str, object]) -> str:
+def refused(case: DecisionInput, args: Mapping[str, object]) -> str:
     """Why no profile can be made now as asked, "" when it can."""
     if not can(case.observation, case.config, Capability.PROFILES):
         return Message("request.profile_unsupported")
@@ -77,7 +77,9 @@ def refused(case: Case, args: Mapping[str, object]) -> str:
     return ""
 
 
-def order(case: Case, identity: str, reason: str, steps: int = 0, ranks: tuple[int, ...] = ()) -> PassOn:
+def order(
+    case: DecisionInput, identity: str, reason: str, steps: int = 0, ranks: tuple[int, ...] = ()
+) -> PassOn:
     """Have the next steps profiled; the journal first (`ProfileAsked`), then control.json."""
     control = case.observation.control
     assert control is not None
@@ -91,7 +93,7 @@ def order(case: Case, identity: str, reason: str, steps: int = 0, ranks: tuple[i
     )
 
 
-def _ranks(case: Case) -> int:
+def _ranks(case: DecisionInput) -> int:
     """The world size of the running generation, which may have fewer nodes than the job."""
     job = case.config.job
     if job.launch_mode != "rank" or launched(case.observation):
@@ -106,13 +108,13 @@ def _figures(args: Mapping[str, object]) -> tuple[int, tuple[int, ...]]:
     return steps, tuple(int(rank) for rank in ranks)
 
 
-def _trains(case: Case) -> bool:
+def _trains(case: DecisionInput) -> bool:
     control = case.observation.control
     going = control is not None and control.phase in {ControlPhase.GO, ControlPhase.PREPARE}
     return going and case.seen and case.verdict.trains and case.failure is None
 
 
-def _again(case: Case) -> tuple[Action, ...]:
+def _again(case: DecisionInput) -> tuple[Action, ...]:
     """Orders of this generation that the journal has and control.json has not: we were killed in between."""
     control = case.observation.control
     if control is None or not case.seen:
@@ -125,7 +127,7 @@ def _again(case: Case) -> tuple[Action, ...]:
     )
 
 
-def _slow(case: Case) -> tuple[Action, ...]:
+def _slow(case: DecisionInput) -> tuple[Action, ...]:
     """A short profile of the built-in trainer when it is slow: of the suspects, and of one rank to compare with."""
     notice, wanted = open_notice(case.history.notices), case.config.profile
     able = can(case.observation, case.config, Capability.PROFILES | Capability.FULL_PROGRESS)

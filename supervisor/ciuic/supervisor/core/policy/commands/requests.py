@@ -25,7 +25,7 @@ from ciuic.supervisor.core.model.actions import (
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.snapshots import corruption, degraded, holders
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.profiles import kept_for
 from ciuic.supervisor.core.policy.commands.sigterm import (
     AUTOMATIC,
@@ -37,7 +37,7 @@ from ciuic.supervisor.core.policy.commands.sigterm import (
 )
 from ciuic.supervisor.core.policy.flush import lost_work
 from ciuic.supervisor.core.policy.guards import waits_for_variables
-from ciuic.supervisor.core.policy.resuming import _advice, _lacks_method, would_start_over
+from ciuic.supervisor.core.policy.resuming import _advice, lacks_method, would_start_over
 from ciuic.supervisor.core.policy.skipping import refuse_skip, skip_as_asked
 from ciuic.supervisor.core.policy.terminate import LEAVE_S, close, end_job
 
@@ -46,7 +46,7 @@ FOR_VARIABLES = "for_variables"
 _LASTING = frozenset({RequestKind.PAUSE, RequestKind.CANCEL, RequestKind.RESUME})
 
 
-def come(history: History, requests: Iterable[Request]) -> tuple[RequestTaken, ...]:
+def request_events(history: History, requests: Iterable[Request]) -> tuple[RequestTaken, ...]:
     """The news of requests whose effects take a while: the journal tells who asked before it tells what came of it."""
     return tuple(
         RequestTaken(id=item.id, request=item.kind, by=item.by, args=item.args)
@@ -55,7 +55,7 @@ def come(history: History, requests: Iterable[Request]) -> tuple[RequestTaken, .
     )
 
 
-def refuse_impossible(case: Case) -> tuple[Action, ...]:
+def refuse_impossible(case: DecisionInput) -> tuple[Action, ...]:
     """Answers to requests that nothing need be done for, while the run goes on."""
     pausing = case.pausing or _first(case, RequestKind.PAUSE) is not None
     cancel = _first(case, RequestKind.CANCEL)
@@ -69,7 +69,7 @@ def refuse_impossible(case: Case) -> tuple[Action, ...]:
     )
 
 
-def stop_as_asked(case: Case) -> tuple[Action, ...] | None:
+def stop_as_asked(case: DecisionInput) -> tuple[Action, ...] | None:
     """What cancel and pause do while the run goes on, None when neither is asked for. Cancel beats pause."""
     cancel = _first(case, RequestKind.CANCEL)
     if cancel is not None:
@@ -83,7 +83,7 @@ def stop_as_asked(case: Case) -> tuple[Action, ...] | None:
     return None
 
 
-def answer_final(case: Case) -> tuple[Action, ...]:
+def answer_final(case: DecisionInput) -> tuple[Action, ...]:
     """The oldest request of a run that is over. One a tick: its answer may change the state."""
     if not case.observation.requests:
         return ()
@@ -119,14 +119,14 @@ def answer_final(case: Case) -> tuple[Action, ...]:
             return (_not_possible(case, request),)
 
 
-def _take_over_pause(case: Case, request: Request) -> tuple[Action, ...]:
+def _take_over_pause(case: DecisionInput, request: Request) -> tuple[Action, ...]:
     """A pause that the command's next start would have lifted now lasts until `resume`."""
     if SIGTERM in request.args or pause_code(case.history.reason) == "request.paused_by":
         return ()
     return (SetState(state=RunState.PAUSED, reason=Message("request.paused_by", by=user(request.by))),)
 
 
-def _resume(case: Case, request: Request) -> tuple[Action, ...]:
+def _resume(case: DecisionInput, request: Request) -> tuple[Action, ...]:
     newest = case.newest
     if newest is not None and newest.ended is None and not (case.unborn and not case.job_state.alive):
         return ()  # never two attempts alive: first the old job's end is recorded
@@ -143,7 +143,7 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
         return instead
     automatic = AUTOMATIC in request.args
     reason = Message("run_id.continued") if automatic else Message("request.resumed_by", by=user(request.by))
-    anew = case.history.resume_method in {"", "none"} and _lacks_method(
+    anew = case.history.resume_method in {"", "none"} and lacks_method(
         case.observation, case.history, case.config
     )
     outcome = join([Message("request.resumed"), Message("resume.from_the_beginning") if anew else ""])
@@ -155,14 +155,14 @@ def _resume(case: Case, request: Request) -> tuple[Action, ...]:
     )
 
 
-def _choose_alerts(case: Case, request: Request) -> tuple[Action, ...]:
+def _choose_alerts(case: DecisionInput, request: Request) -> tuple[Action, ...]:
     """Not if the run's command will bring a supervisor of its own, on another machine."""
     elsewhere = "elsewhere" in request.args or executor_of(case.config.job).nodes_join
     refusal = "" if elsewhere else variables.refusal(case.history, case.config)
     return (Answer(request=request, outcome=refusal, ok=False),) if refusal else ()
 
 
-def _stop(case: Case, state: RunState, reason: str, request: Request | None) -> tuple[Action, ...]:
+def _stop(case: DecisionInput, state: RunState, reason: str, request: Request | None) -> tuple[Action, ...]:
     """Toward a run without a job, whatever it takes; then the state and the answer."""
     newest = case.newest
     if newest is None or newest.ended is not None:
@@ -184,7 +184,7 @@ def _ending(state: RunState) -> Ending:
     return Ending.CANCELLED if state is RunState.CANCELLED else Ending.INTERRUPTED
 
 
-def _pause(case: Case, reason: str) -> tuple[Action, ...]:
+def _pause(case: DecisionInput, reason: str) -> tuple[Action, ...]:
     """Save, leave, and end the job only if that does not come about."""
     newest = case.newest
     assert newest is not None
@@ -206,7 +206,7 @@ def _pause(case: Case, reason: str) -> tuple[Action, ...]:
     return (Wait(until=case.now + LEAVE_S, reason=Message("request.saving")),)
 
 
-def _stalls_before_save(case: Case) -> bool:
+def _stalls_before_save(case: DecisionInput) -> bool:
     """Whether a snapshot must stand in for the save of workers that stand still. Without one, they get their time."""
     observation, idle = case.observation, not case.verdict.limits.get("working")
     if case.verdict.kind is not VerdictKind.STALLED or not idle:
@@ -217,11 +217,13 @@ def _stalls_before_save(case: Case) -> bool:
     return step >= 0 and not degraded(case.history, observation)
 
 
-def _training(case: Case) -> bool:
+def _training(case: DecisionInput) -> bool:
     return any(worker.exit_code is None for _, worker in case.observation.workers)
 
 
-def _stop_unborn(case: Case, state: RunState, reason: str, request: Request | None) -> tuple[Action, ...]:
+def _stop_unborn(
+    case: DecisionInput, state: RunState, reason: str, request: Request | None
+) -> tuple[Action, ...]:
     """Whether a job exists is in doubt. control.json makes sure that one which does will not start."""
     newest = case.newest
     assert newest is not None
@@ -253,7 +255,11 @@ def newest_checkpoint(observation: Observation, *, custom_script: bool = False) 
 
 
 def _stopped(
-    case: Case, state: RunState, reason: str, request: Request | None, closing: tuple[Action, ...] = ()
+    case: DecisionInput,
+    state: RunState,
+    reason: str,
+    request: Request | None,
+    closing: tuple[Action, ...] = (),
 ) -> tuple[Action, ...]:
     """State, then the end of the attempt, then the answer: killed in between, the next tick goes on from there."""
     recorded = can(case.observation, case.config, Capability.RESUME_RECORD)
@@ -284,11 +290,11 @@ def _asks_for(state: RunState) -> RequestKind:
     return RequestKind.CANCEL if state is RunState.CANCELLED else RequestKind.PAUSE
 
 
-def _first(case: Case, kind: RequestKind) -> Request | None:
+def _first(case: DecisionInput, kind: RequestKind) -> Request | None:
     return next((item for item in case.observation.requests if item.kind is kind), None)
 
 
-def _not_possible(case: Case, request: Request) -> Answer:
+def _not_possible(case: DecisionInput, request: Request) -> Answer:
     state = case.history.state
     match request.kind:
         case RequestKind.UNKNOWN:

@@ -11,7 +11,7 @@ from ciuic.supervisor.core.alerting.alert import build_alert
 from ciuic.supervisor.core.alerting.command import BY_PLATFORM
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.actions import Action
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 SIGTERM = "sigterm"  # an argument of the pause: the machine that got the signal
 AUTOMATIC = "automatic"  # an argument of the resume that follows it
@@ -55,7 +55,7 @@ def pause_code(reason: str) -> str:
     return code_of(reason.args.get("parts", [reason])[0] if isinstance(reason, Message) else reason)
 
 
-def pause_without_nodes(case: Case, awaited: str, since: float) -> tuple[Action, ...]:
+def pause_without_nodes(case: DecisionInput, awaited: str, since: float) -> tuple[Action, ...]:
     """Nodes that wait for others hold their GPUs, and a platform may start nothing until all have exited."""
     limit_s = case.config.supervisor.orphan_s
     if min(case.now - since, case.observation.watched_s) < limit_s:
@@ -64,7 +64,7 @@ def pause_without_nodes(case: Case, awaited: str, since: float) -> tuple[Action,
     return (*case.tell(paused_alert(case.history, reason)), *case.state(RunState.PAUSED, reason))
 
 
-def leave_to_platform(case: Case, failure: str) -> tuple[Action, ...]:
+def leave_to_platform(case: DecisionInput, failure: str) -> tuple[Action, ...]:
     """The commands fail as the program would without ciuic, and their next start continues the run."""
     reason = Message("platform.restart_needed", failure=failure)
     return (*case.tell(paused_alert(case.history, reason)), *case.state(RunState.PAUSED, reason))

@@ -7,7 +7,7 @@ from ciuic.config.job_sizes.choice import Rejected, Resources, Shape, rejections
 from ciuic.config.memory.capacity import GIB, named_gpu, requested_memory
 from ciuic.messages import Message, join
 from ciuic.supervisor.core.model.reduced import shape_failed
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,7 +19,7 @@ class Reduction:
     text: str = ""
 
 
-def reduction(case: Case, usable: int) -> Reduction:
+def reduction(case: DecisionInput, usable: int) -> Reduction:
     """The largest possible size of at most `usable` nodes."""
     job = case.config.job
     if not job.min_nodes:
@@ -36,7 +36,7 @@ def reduction(case: Case, usable: int) -> Reduction:
     return Reduction(text=rejections(rejected))
 
 
-def _obstacle(case: Case, usable: int) -> str:
+def _obstacle(case: DecisionInput, usable: int) -> str:
     """What rules out every smaller size in this job; "" if nothing does."""
     job, generations = case.config.job, case.newest.generations if case.newest else ()
     if not any(item.members for item in generations):
@@ -47,7 +47,7 @@ def _obstacle(case: Case, usable: int) -> str:
     return Message("shapes.below_minimum", least=job.min_nodes) if usable < job.min_nodes else ""
 
 
-def _resources(case: Case) -> Resources:
+def _resources(case: DecisionInput) -> Resources:
     """A GPU size in the recipe comes first, then what the agents have measured, then the GPU type that the job names."""
     job = case.config.job
     named, requested = (None, None) if case.local else (named_gpu(job), requested_memory(job))
@@ -56,7 +56,7 @@ def _resources(case: Case) -> Resources:
     return Resources(gpu=gpu, host=min(filter(None, limits), default=None), model=case.observation.model)
 
 
-def _reported(case: Case, key: str) -> int | None:
+def _reported(case: DecisionInput, key: str) -> int | None:
     """Bytes on the smallest node. Agents report none without their preflight check."""
     reports = (beat.health.get("preflight") for _, beat in case.observation.agents)
     sizes = (report.get(key) for report in reports if isinstance(report, dict))

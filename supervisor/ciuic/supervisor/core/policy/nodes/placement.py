@@ -4,7 +4,7 @@ from ciuic.config.executors import executor_of
 from ciuic.formats.journal.events import Judged
 from ciuic.formats.layout import by_number
 from ciuic.formats.protocol.gpu_recovery import RECOVER_IMEX
-from ciuic.formats.protocol.heartbeat import Beat
+from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.messages import Message, join
 from ciuic.messages.compose import aside
 from ciuic.states import AgentPhase, Cause, JobState, VerdictKind
@@ -15,14 +15,14 @@ from ciuic.supervisor.core.model.observation import NodeSeen
 from ciuic.supervisor.core.model.replay import Answer, answer_of, faulty_nodes
 from ciuic.supervisor.core.model.verdict import Stop
 from ciuic.supervisor.core.policy.budget import counted
-from ciuic.supervisor.core.policy.case import Case
+from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.nodes.fewer_nodes import Reduction, reduction
 from ciuic.supervisor.core.policy.nodes.node_exclusion import node_is_gone
 
 _NAMED = 4  # nodes in a sentence
 
 
-def members_in_place(case: Case, failure: Judged) -> tuple[str, ...]:
+def members_in_place(case: DecisionInput, failure: Judged) -> tuple[str, ...]:
     """Members of the next generation in the same attempt; () when it cannot be had there, or not yet.
 
     With `job.min_nodes` they may be fewer than `job.nodes`. Usable nodes that are left over stand by as spares.
@@ -40,13 +40,13 @@ def members_in_place(case: Case, failure: Judged) -> tuple[str, ...]:
     return tuple(node for node in usable if node in chosen) if not host or host in chosen else ()
 
 
-def reduction_in_place(case: Case, failure: Judged) -> Reduction:
+def reduction_in_place(case: DecisionInput, failure: Judged) -> Reduction:
     """The smaller size of the next generation; an empty one if there are nodes enough for the full size."""
     usable = len(_usable(case, failure))
     return reduction(case, usable) if usable < _needed(case) else Reduction()
 
 
-def why_not_in_place(case: Case, failure: Judged) -> str:
+def why_not_in_place(case: DecisionInput, failure: Judged) -> str:
     """Why no next generation can be had in the same attempt, in words for `explain`."""
     barred = _barred(case, failure)
     if barred:
@@ -80,7 +80,7 @@ def why_not_in_place(case: Case, failure: Judged) -> str:
     return aside(Message("policy.too_few_nodes", count=len(fit), needed=needed), details)
 
 
-def _to_be_replaced(case: Case, failure: Judged) -> tuple[str, ...]:
+def to_be_replaced(case: DecisionInput, failure: Judged) -> tuple[str, ...]:
     """The nodes whose command must start again, or is starting, if nothing else prevents a restart in place."""
     if not executor_of(case.config.job).nodes_join or _barred(case, failure):
         return ()
@@ -92,7 +92,7 @@ def _to_be_replaced(case: Case, failure: Judged) -> tuple[str, ...]:
     return tuple(sorted(unfit, key=by_number))
 
 
-def out_of_gpus(case: Case) -> Stop | None:
+def out_of_gpus(case: DecisionInput) -> Stop | None:
     """Why a local run stops after a GPU fault: a new job would get the same GPUs. `retry = "always"` overrides it."""
     faulty = [beat for _, beat in case.observation.agents if beat.gpu_faults]
     rule = case.config.supervisor.rules.get(Cause.GPU_HARDWARE)
@@ -107,7 +107,7 @@ def out_of_gpus(case: Case) -> Stop | None:
     return Stop.of(rule_text, failure.reason if failure else "")
 
 
-def awaited(case: Case, failure: Judged) -> tuple[str, ...]:
+def awaited(case: DecisionInput, failure: Judged) -> tuple[str, ...]:
     """Nodes of which we have not heard for a moment, when with them the next generation could be in place, or larger.
 
     A busy machine or file system holds a beat up for longer than a fresh one takes, and for less than a lost one. A
@@ -124,7 +124,7 @@ def awaited(case: Case, failure: Judged) -> tuple[str, ...]:
     return tuple(sorted(late, key=by_number)) if helps else ()
 
 
-def excluded(case: Case) -> tuple[str, ...]:
+def excluded(case: DecisionInput) -> tuple[str, ...]:
     """Nodes that the next attempt should do without, the newest evidence first: lost ones, and those under suspicion.
 
     How many of them Slurm can do without is `affordable`'s to say, when it is asked about the partition.
@@ -132,7 +132,7 @@ def excluded(case: Case) -> tuple[str, ...]:
     return tuple(case.suspects)
 
 
-def held_by_dead_nodes(case: Case) -> bool:
+def held_by_dead_nodes(case: DecisionInput) -> bool:
     """The job is over but for nodes that answer nobody: waiting for them costs Slurm's whole node time-out.
 
     The next attempt does without them, and what may still run there is fenced by its number (rule 6). Slurm takes
@@ -150,7 +150,7 @@ def held_by_dead_nodes(case: Case) -> bool:
     return bool(dead) and set(job.nodes) <= dead | left
 
 
-def _has_ranks(beat: Beat) -> bool:
+def _has_ranks(beat: Heartbeat) -> bool:
     return any(worker.exit_code is None and not worker.stand_in for worker in beat.workers)
 
 
@@ -177,24 +177,24 @@ def affordable(
     return tuple(kept)
 
 
-def _needed(case: Case) -> int:
+def _needed(case: DecisionInput) -> int:
     """A script runs on its whole allocation, which may be larger than the least that it has asked for."""
     job, generation = case.config.job, case.generation
     return max(job.nodes, len(generation.members)) if generation and job.launch_mode == "once" else job.nodes
 
 
-def _batch_host(case: Case) -> str:
+def _batch_host(case: DecisionInput) -> str:
     """The node that runs a script on Slurm, which no spare can replace; "" for other jobs."""
     members = case.generation.members if case.generation else ()
     return members[0] if members and case.config.job.launch_mode == "once" and not case.local else ""
 
 
-def _size(case: Case, usable: int) -> int:
+def _size(case: DecisionInput, usable: int) -> int:
     """The nodes of a generation for which so many are usable; 0 if they are too few."""
     return _needed(case) if usable >= _needed(case) else reduction(case, usable).nodes
 
 
-def _usable(case: Case, failure: Judged) -> list[str]:
+def _usable(case: DecisionInput, failure: Judged) -> list[str]:
     """The fit members in their order, suspects too (blame is soft: better they than none), then the fit spares."""
     fit, members = _fit(case, failure), case.generation.members if case.generation else ()
     if executor_of(case.config.job).nodes_join:  # each has its rank from the platform
@@ -203,7 +203,7 @@ def _usable(case: Case, failure: Judged) -> list[str]:
     return [*(node for node in members if node in fit), *spares]
 
 
-def _barred(case: Case, failure: Judged) -> str:
+def _barred(case: DecisionInput, failure: Judged) -> str:
     """What forbids a restart in place whatever the nodes are; "" when nothing does.
 
     The job must run, or agents beat while the queue is silent; and the limit of such restarts is not reached.
@@ -221,7 +221,7 @@ def _barred(case: Case, failure: Judged) -> str:
     return ""
 
 
-def _fit(case: Case, failure: Judged) -> set[str]:
+def _fit(case: DecisionInput, failure: Judged) -> set[str]:
     """Nodes whose agent lives, beats and has no thought of leaving."""
     fresh_s = case.fresh_s
     # Without a scheduler or a lock to vouch for it, a new supervisor must see a heartbeat change.
@@ -231,7 +231,7 @@ def _fit(case: Case, failure: Judged) -> set[str]:
     }
 
 
-def _unspoilt(case: Case, failure: Judged) -> list[NodeSeen]:
+def _unspoilt(case: DecisionInput, failure: Judged) -> list[NodeSeen]:
     """Nodes with an agent of this attempt against which nothing speaks, but perhaps that their beat is late."""
     gone = set(failure.nodes) if node_is_gone(failure) else set()
     gone |= faulty_nodes(case.history, failure.attempt)
@@ -249,7 +249,7 @@ def _unspoilt(case: Case, failure: Judged) -> list[NodeSeen]:
     ]
 
 
-def _unheard(case: Case, failure: Judged) -> set[str]:
+def _unheard(case: DecisionInput, failure: Judged) -> set[str]:
     """Nodes of a young job whose agent has not appeared yet: a spare may be slower to start than the members."""
     if case.job_state is not JobState.RUNNING or case.observation.running_s > case.config.monitor.start_s:
         return set()
