@@ -28,7 +28,10 @@ settings.register_profile("ciuic", deadline=None, suppress_health_check=[HealthC
 settings.load_profile("ciuic")
 
 QUICK = (
-    "tests/contract",
+    "tests/config",
+    "tests/formats",
+    "tests/messages",
+    "tests/system",
     "tests/supervisor/core",
     "tests/supervisor/diagnose",
     "tests/docs",

@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = sorted(
     str(path.relative_to(ROOT)) for path in ROOT.glob("benchmarks/**/*.py") if "argparse" in path.read_text()
 )
-OUR_PACKAGES = ("contract", "slurm", "supervisor", "trainer", "tests", "ciuic")
+OUR_PACKAGES = ("tests", "ciuic", "ciuic_hook")
 PAGES = ("README.md", "docs/benchmarks.md", "Makefile")
 # A whole benchmark takes minutes: stop once the script has parsed its arguments.
 STOP_AFTER_PARSING = """

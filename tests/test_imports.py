@@ -6,7 +6,7 @@ import grimp
 
 
 def test_no_modules_import_each_other():
-    graph = grimp.build_graph("ciuic_hook", "contract", "slurm", "supervisor", "trainer", cache_dir=None)
+    graph = grimp.build_graph("ciuic", "ciuic_hook", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     order = list(TopologicalSorter(imports).static_order())  # a CycleError names the modules
     assert order.index("ciuic.trainer.main") < order.index("ciuic.trainer.preload")

@@ -236,7 +236,7 @@ def test_workers_are_forked_from_the_warm_process_with_the_socket(start, tmp_pat
     (fake.parent / "sitecustomize.py").write_text(
         "import sys\n"
         "if 'ciuic.trainer.preload' in sys.orig_argv:\n"
-        "    import trainer\n"
+        "    from ciuic import trainer\n"
         f"    trainer.__path__.insert(0, {str(fake)!r})\n"
     )
     monkeypatch.setenv("PYTHONPATH", str(fake.parent))

@@ -28,14 +28,14 @@ if "ciuic.agent" in sys.orig_argv:
 """
 # Each of these raises in the agent, and the part that reports it.
 FAULTS = {
-    "diagnostics._collector_client:Child": "evidence",
+    "diagnostics.collector_client:Child": "evidence",
     "diagnostics.gpu_monitor_client:GpuMonitor._read": "GPU monitor",
     "workers.activity:ActivityMeter.poll": "activity",
     "workers.worker:Watched.spent": "phase times",
     "workers.oom:MemoryWatch._kills": "out-of-memory counter",
-    "_custom.ranks.loss_curve:LossCurve.note": "loss curve",
-    "_custom.ranks.transcript:Transcript.add": "transcript",
-    "_custom.progress.log_lines:LogProgress.read": "progress in the output",
+    "command.ranks.loss_curve:LossCurve.note": "loss curve",
+    "command.ranks.transcript:Transcript.add": "transcript",
+    "command.progress.log_lines:LogProgress.read": "progress in the output",
 }
 BREAK = """
 import functools, importlib, sys

@@ -11,10 +11,11 @@ from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.detect.causes import End, _explained
 from ciuic.supervisor.diagnose.catalogue import load
 from tests.docs.pages import BLOCK, GUIDES, PAGES, ROOT, blocks, command_line
+from tests.sources import ROOTS
 
 SOURCE = "".join(
     path.read_text(encoding="utf-8")
-    for folder in ("contract", "slurm", "supervisor", "trainer", "configs")
+    for folder in (*ROOTS, "configs")
     for path in (ROOT / folder).rglob("*")
     if path.suffix in {".py", ".toml", ".service"}
 )

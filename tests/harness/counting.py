@@ -6,7 +6,7 @@ The supervisor's own counter cannot serve as a barrier: it also moves in passes 
 import sys
 from pathlib import Path
 
-import ciuic
+from ciuic.cli.main import main
 from ciuic.supervisor.service.reconcile import RunReconciler
 
 
@@ -24,4 +24,4 @@ def count_into(folder: Path) -> None:
 
 if __name__ == "__main__":
     count_into(Path(sys.argv.pop(1)))
-    ciuic.main()
+    main()

@@ -15,6 +15,7 @@ from pathlib import Path
 from tests.cleanup import afterwards, processes_with
 from tests.cluster.site.build import SiteError, require
 from tests.hosts.build import Image
+from tests.sources import ROOTS
 from tests.waiting import wait_for
 
 HERE = Path(__file__).resolve().parent
@@ -69,7 +70,7 @@ class Hosts:
 
     def boot(self, *guests: str) -> None:
         """Start the guests that are off, and wait until systemd has started their services."""
-        for package in ("ciuic_hook", "contract", "slurm", "supervisor", "trainer"):
+        for package in ROOTS:
             compileall.compile_dir(CHECKOUT / package, quiet=2)  # the guests cannot write bytecode
         for guest in guests:
             if not self._processes(guest):

@@ -8,9 +8,8 @@ import sysconfig
 import venv
 from pathlib import Path
 
-from tests.stored.releases import PACKAGES
+from tests.sources import CHECKOUT, ROOTS
 
-CHECKOUT = Path(__file__).parents[2]
 DEPENDENCIES = Path(sysconfig.get_path("purelib"))
 
 
@@ -21,7 +20,7 @@ def run(*command, code=0, **options):
 
 
 def copy_source(folder):
-    for package in (*PACKAGES, "ciuic_hook"):
+    for package in ROOTS:
         shutil.copytree(CHECKOUT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
     for path in filter(Path.is_file, CHECKOUT.glob("[!.]*")):
         shutil.copy(path, folder)
@@ -29,12 +28,7 @@ def copy_source(folder):
 
 
 def build(kind, source):
-    run(
-        sys.executable,
-        "-Pc",
-        f"from setuptools import build_meta; build_meta.build_{kind}('dist')",
-        cwd=source,
-    )
+    run(sys.executable, "-Pm", "hatchling", "build", "--target", kind, cwd=source)
     (built,) = (source / "dist").iterdir()
     return built
 

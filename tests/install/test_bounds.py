@@ -131,7 +131,7 @@ def test_submit_and_the_trainer_refuse_an_old_library(tmp_path, corpus, package)
     variables = os.environ | {"PYTHONPATH": str(tmp_path)}
     for command in (
         ["ciuic", "submit", recipe],
-        ["trainer", "--config", recipe, "--run-dir", tmp_path / "run"],
+        ["ciuic.trainer", "--config", recipe, "--run-dir", tmp_path / "run"],
     ):
         done = run(sys.executable, "-Pm", *command, cwd=tmp_path, env=variables, code=ExitCode.CONFIG)
         assert f"{package} is installed" in done.stderr
@@ -156,13 +156,13 @@ def test_the_base_install_and_the_small_extras_at_their_bounds(wheel, tmp_path_f
     made = Downloaded(tmp_path_factory.mktemp("b"), wheel, *versions, *TOOLS, "numpy", "tokenizers<1")
     made.supervises("")
     made.passes(
-        "contract/config/test_deepspeed.py",
-        "contract/models/test_downloads.py",
-        "contract/models/test_modelscope.py::test_a_broken_download_resumes_while_another_waits",
-        "copies/test_encryption.py",
-        "copies/test_places.py",
-        "slurm/agent/test_evidence.py",
-        "slurm/agent/test_gpu_monitor.py",
+        "config/test_deepspeed.py",
+        "config/models/test_downloads.py",
+        "config/models/test_modelscope.py::test_a_broken_download_resumes_while_another_waits",
+        "replicas/test_encryption.py",
+        "replicas/test_places.py",
+        "agent/test_evidence.py",
+        "agent/test_gpu_monitor.py",
         "slurm/submission/test_golden.py",
         "supervisor/notify/test_apprise.py",
         "supervisor/service/test_exporter.py",

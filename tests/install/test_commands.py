@@ -78,7 +78,7 @@ def test_the_demo_alerts_in_its_language_and_ignores_the_real_supervisors_settin
 @pytest.mark.parametrize("number", cases([signal.SIGTERM, signal.SIGHUP], default=[signal.SIGHUP]))
 def test_a_terminated_demo_runs_its_cleanup(tmp_path, number):
     script = f"""
-import signal, ciuic
+import signal, ciuic.cli.main
 from ciuic.supervisor.demo import scenario
 def tell_the_story(*_):
     try:
@@ -87,7 +87,7 @@ def tell_the_story(*_):
         print("cleanup")
 signal.signal({number:d}, signal.SIG_DFL)
 scenario.tell_the_story = tell_the_story
-ciuic.main()
+ciuic.cli.main.main()
 """
     assert run(sys.executable, "-Pc", script, "demo", cwd=tmp_path, code=128 + number).stdout == "cleanup\n"
 
@@ -186,7 +186,7 @@ def outside_functions(node):
 def test_code_in_users_environments_needs_only_the_standard_library_of_python_3_9():
     """A function may import a framework that the program uses itself."""
     allowed = (sys.stdlib_module_names - {"tomllib"}) | {"ciuic_hook", "ciuic_progress"}
-    for path in [CHECKOUT / "ciuic_progress.py", *(CHECKOUT / "ciuic_hook").rglob("*.py")]:
+    for path in [CHECKOUT / "src/ciuic_progress.py", *(CHECKOUT / "src/ciuic_hook").rglob("*.py")]:
         module = ast.parse(path.read_text(), feature_version=(3, 9))
         assert not set(imported(outside_functions(module))) - allowed, path
         assert not set(imported(ast.walk(module))) - allowed - {"torch", "transformers"}, path

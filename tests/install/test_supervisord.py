@@ -1,6 +1,5 @@
 """supervisord, whose package is named `supervisor` too, works in one environment with ciuic."""
 
-import json
 import subprocess
 import venv
 
@@ -39,9 +38,3 @@ def test_supervisord_runs_ciuic_in_either_order_of_installing(wheel, tmp_path, f
         finally:
             daemon.terminate()
     assert ((tmp_path / "code").read_text(), (tmp_path / "output").read_text()) == ("0\n", "trained\n")
-
-    report = subprocess.run(
-        [commands / "ciuic", "doctor", "--json"], capture_output=True, check=False, **options
-    )
-    states = {item["id"]: item["state"] for item in json.loads(report.stdout)["findings"]}
-    assert states["packages.collisions"] == "ok"

@@ -17,6 +17,7 @@ from ciuic.slurm import local_jobs
 from ciuic.system.installation import EXTRAS
 from tests.end_to_end.small import SMALL
 from tests.install.environment import CHECKOUT, Environment, build, copy_source, run
+from tests.sources import ROOTS
 from tests.stored.releases import PACKAGES
 from tests.waiting import wait_for
 
@@ -50,12 +51,28 @@ def submit(installed, project, *settings):
     return Root(path=project["cwd"] / "runs").run(output.split()[-1])
 
 
-def test_the_wheel_holds_every_file_of_the_packages(wheel):
-    source = wheel.parents[1]
-    packages = (*PACKAGES, "ciuic_hook")
-    paths = [*source.glob("ciuic*.py"), *(path for name in packages for path in (source / name).rglob("*"))]
+def test_the_wheel_holds_every_file_of_the_packages_under_three_names(wheel):
+    roots = [wheel.parents[1] / root for root in ROOTS]
+    files = {path.relative_to(root) for root in roots for path in root.rglob("*") if path.is_file()}
     with zipfile.ZipFile(wheel) as archive:
-        assert {str(path.relative_to(source)) for path in paths if path.is_file()} <= set(archive.namelist())
+        packed = set(map(Path, archive.namelist()))
+    code = {path for path in packed if not path.parts[0].endswith((".dist-info", ".data"))}
+    assert code == {path for path in files if path.parts[0].startswith("ciuic")}
+    assert {path.parts[0] for path in code} == {"ciuic", "ciuic_hook", "ciuic_progress.py"}
+    assert {path.name for path in files - code} - {"README.md"} <= {path.name for path in packed - code}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("installation", ["wheel", "editable"])
+def test_mypy_finds_the_types_of_the_api(installed, tmp_path, installation):
+    (tmp_path / "use.py").write_text(
+        "from pathlib import Path\nfrom ciuic.api import load\nreveal_type(load(Path()).job)\n"
+    )
+    python = installed.python if installation == "wheel" else sys.executable
+    done = run(
+        sys.executable, "-Pm", "mypy", "--strict", "--python-executable", python, "use.py", cwd=tmp_path
+    )
+    assert "ciuic.config.sections.job.Job" in done.stdout
 
 
 @pytest.mark.train
@@ -96,7 +113,7 @@ def test_a_script_without_ciuic_gets_its_own_modules_and_reports_progress(instal
 @pytest.mark.parametrize("found_by", ["init", "PYTHONPATH"])
 def test_python_m_trainer_runs_the_projects_package(installed, tmp_path, found_by):
     (tmp_path / "trainer").mkdir()
-    (tmp_path / "trainer/ciuic/trainer/__main__.py").write_text("open('ran', 'w').close()")
+    (tmp_path / "trainer/__main__.py").write_text("open('ran', 'w').close()")
     project = {"cwd": tmp_path}
     if found_by == "init":
         installed.ciuic("init", "--command", "python -m trainer", **project)
@@ -108,34 +125,21 @@ def test_python_m_trainer_runs_the_projects_package(installed, tmp_path, found_b
     assert ((tmp_path if found_by == "init" else started.path) / "ran").exists()
 
 
-@pytest.mark.parametrize(
-    ("files", "own", "ours"),
-    [
-        (
-            ["{}/model.py", "{}/data/text.py"],
-            [f"{name}.data.text" for name in PACKAGES],
-            "ciuic.formats.layout",
-        ),
-        (["{}/model.py"], ["trainer.model"], "ciuic.trainer.runtime.stop"),
-        (
-            ["trainer/ciuic/trainer/__init__.py", "trainer/model.py"],
-            ["trainer.model"],
-            "ciuic.formats.layout",
-        ),
-        (["contract.py", "slurm/ciuic/slurm/job.py"], ["slurm.job", "contract"], "ciuic_progress"),
-    ],
-)
-def test_a_project_in_the_same_environment_keeps_its_modules(installed, tmp_path, files, own, ours):
-    plant(tmp_path, *files)
-    script = f"import {ours}\n" + "".join(f"from {name} import OWNER; print(OWNER)\n" for name in own)
-    done = run(installed.python, "-c", script, cwd=tmp_path, env=installed.variables)
-    assert done.stdout.split() == ["project"] * len(own)
+@pytest.mark.parametrize("pattern", ["{}.py", "{}/__init__.py"])
+def test_a_project_keeps_its_modules_even_at_the_end_of_the_path(installed, tmp_path, pattern):
+    plant(tmp_path, pattern)
+    script = (
+        f"import sys; sys.path.append({str(tmp_path)!r}); finders = list(sys.meta_path); import ciuic.api\n"
+    )
+    script += "".join(f"from {name} import OWNER; print(OWNER)\n" for name in PACKAGES)
+    done = run(installed.python, "-Pc", script + "assert sys.meta_path == finders", env=installed.variables)
+    assert done.stdout.split() == ["project"] * len(PACKAGES)
 
 
-def test_the_cli_ignores_project_folders_without_init(installed, tmp_path):
-    project = plant(tmp_path, "{}/cli.py", "{}/options.py")
+def test_the_command_ignores_a_checkout_in_the_project(installed, tmp_path):
+    copy_source(tmp_path / "ciuic")
     version = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["version"]
-    assert installed.ciuic("--version", **project).stdout == f"ciuic {version}\n"
+    assert installed.ciuic("--version", cwd=tmp_path, PYTHONPATH=str(tmp_path)).stdout == f"ciuic {version}\n"
 
 
 def test_bash_completes_commands(installed, tmp_path):
@@ -148,11 +152,8 @@ def test_bash_completes_commands(installed, tmp_path):
 
 @pytest.fixture(scope="module")
 def base(wheel, tmp_path_factory):
-    """No extras, and two package files damaged as by other distributions of the same names."""
-    made = Environment(tmp_path_factory.mktemp("base"), wheel, without=EXTRAS)
-    (made.site / "trainer/ciuic/trainer/__init__.py").write_text("import another_distribution")
-    (made.site / "supervisor/ciuic/supervisor/__init__.py").unlink()
-    return made
+    """No extras."""
+    return Environment(tmp_path_factory.mktemp("base"), wheel, without=EXTRAS)
 
 
 @pytest.mark.parametrize(

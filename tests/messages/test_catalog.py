@@ -8,6 +8,7 @@ from string import Formatter
 import pytest
 
 from ciuic.messages.message import CATALOG, catalog
+from tests.sources import source_files
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,9 +24,7 @@ def entries():
 
 @pytest.fixture(scope="module")
 def nodes():
-    tops = ("ciuic_hook", "contract", "slurm", "supervisor", "trainer", "tools")
-    paths = [*ROOT.glob("*.py"), *(path for top in tops for path in (ROOT / top).rglob("*.py"))]
-    trees = {str(path.relative_to(ROOT)): ast.parse(path.read_bytes()) for path in paths}
+    trees = {name: ast.parse(path.read_bytes()) for name, path in source_files("tools").items()}
     found = [(path, node) for path, tree in trees.items() for node in ast.walk(tree)]
     return found + [(path, implied) for path, node in found for implied in advice_nodes(path, node)]
 

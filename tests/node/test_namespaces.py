@@ -72,7 +72,7 @@ def nodes():
 
 
 def tuned(node: str, *options: str, **environment: str) -> tuple[int, dict]:
-    code = "import ciuic, sys; sys.argv[0] = 'ciuic'; ciuic.main()"
+    code = "import ciuic.cli.main, sys; sys.argv[0] = 'ciuic'; ciuic.cli.main.main()"
     done = inside(node, sys.executable, "-P", "-c", code, "tune", "--json", *options, **environment)
     return done.returncode, check("tune", done.stdout)
 

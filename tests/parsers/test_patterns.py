@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.sources import ROOTS
+
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("ciuic_hook", "contract", "slurm", "supervisor", "trainer")
 _POSSESSIVE = re.compile(r"(?:[*+?]|\{[\d,]+\})\+")
 _TOKEN = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(\?>|[()]", re.DOTALL)
 
@@ -43,9 +44,7 @@ def test_possessive_groups_are_found(pattern, found):
 
 def test_only_atomic_groups_are_repeated_possessively():
     """Before Python 3.11.5, `(?:ab)*+` keeps the input of its failed last round (gh-100061). `(?>ab)*+` does not."""
-    paths = [
-        path for name in PACKAGES for kind in ("py", "toml") for path in ROOT.glob(f"{name}/**/*.{kind}")
-    ]
-    assert len(paths) > len(PACKAGES)
+    paths = [path for name in ROOTS for kind in ("py", "toml") for path in ROOT.glob(f"{name}/**/*.{kind}")]
+    assert len(paths) > len(ROOTS)
     wrong = [path for path in paths if any(map(repeats_a_plain_group_possessively, strings_in(path)))]
     assert wrong == []

@@ -10,6 +10,7 @@ import pytest
 
 from tests.private_apis.interface import describe
 from tests.private_apis.scan import private_names
+from tests.sources import source_files
 
 ROOT = Path(__file__).resolve().parents[2]
 GROUPS = tomllib.loads(Path(__file__).with_name("used.toml").read_text())
@@ -18,13 +19,11 @@ LISTED = {re.split(r"[:.]", entry)[-1] for group in GROUPS.values() for entry in
 
 @pytest.fixture(scope="module")
 def sources():
-    packages = ("ciuic_hook", "contract", "slurm", "supervisor", "trainer")
-    paths = [*ROOT.glob("*.py"), *(path for name in packages for path in (ROOT / name).rglob("*.py"))]
-    texts = {str(path.relative_to(ROOT)): path.read_text() for path in paths}
+    texts = {name: path.read_text() for name, path in source_files().items()}
     return {
         path: text
         for path, text in texts.items()
-        if path.startswith(("trainer/", "ciuic_hook/"))
+        if path.startswith(("trainer/", "src/ciuic_hook/"))
         or re.search(r"(from|import) (torch|deepspeed|transformers|tokenizers)", text)
     }
 

@@ -4,8 +4,11 @@ import gate
 
 try:
     from ciuic_progress import ProgressRecord
-except ImportError:  # release 0.1.0
-    from contract.page import ProgressRecord
+except ImportError:
+    try:
+        from ciuic_progress import WorkerPage as ProgressRecord  # releases up to f7408943
+    except ImportError:  # release 0.1.0
+        from contract.page import WorkerPage as ProgressRecord
 
 plain_mark, plain_enter = ProgressRecord.mark, ProgressRecord.enter
 

@@ -10,8 +10,9 @@ import venv
 from pathlib import Path
 
 import typer
-from contract.layout import Root
 
+from ciuic.formats.layout import Root
+from tests.sources import ROOTS
 from tests.stored.releases import CHECKOUT, PACKAGES, RELEASED
 
 
@@ -46,7 +47,8 @@ class Released:
         """Replace the files under the running processes, as `git pull` or `pip install --upgrade` does."""
         for package in (*PACKAGES, "ciuic_hook"):
             shutil.rmtree(self.tree / package, ignore_errors=True)
-            shutil.copytree(CHECKOUT / package, self.tree / package)
-        for module in CHECKOUT.glob("ciuic*.py"):
-            shutil.copy(module, self.tree)
+        for module in self.tree.glob("ciuic*.py"):
+            module.unlink()
+        for folder in (CHECKOUT / root for root in ROOTS):
+            shutil.copytree(folder, self.tree, dirs_exist_ok=True)
         shutil.copy(CHECKOUT / "tests/standin.py", self.tree / "tests")  # it uses internal modules

@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from pydantic import BaseModel
 from typer.main import get_command
 
-import ciuic
+from ciuic.cli.main import application
 from ciuic.config import RunConfig
 from ciuic.formats.layout import Root
 from ciuic.supervisor.service.exporter import Exporter
@@ -77,5 +77,5 @@ def metrics(folder):
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
-        lines = {*flags(get_command(ciuic.application())), *settings(RunConfig), *metrics(Path(scratch))}
+        lines = {*flags(get_command(application())), *settings(RunConfig), *metrics(Path(scratch))}
     Path(sys.argv[1]).write_text("\n".join(sorted(lines)) + "\n")

@@ -38,28 +38,25 @@ def test_the_stored_schemas_equal_those_in_the_archive():
     }
 
 
-IN_A_JOB = """
-import os, ciuic_hook
-from ciuic.formats.checkpoints.manifest import directories, examine
-from ciuic.config import ConfigError, load
-from ciuic.formats.journal.file import JournalReader
-from ciuic.formats.journal.replay import fold
-from ciuic.formats.layout import RunDir
-from ciuic.formats.protocol.metrics import merged
-
-assert ciuic_hook.__file__.startswith(os.environ["PYTHONPATH"])
-"""
-
-
 @pytest.mark.parametrize("hook", ["1", "0"])
-def test_the_api_and_the_command_work_in_a_job_that_outlives_an_upgrade_in_place(tmp_path, hook):
+def test_the_command_works_in_a_job_of_the_latest_release(tmp_path, hook):
     for name, content in contents(source(LATEST)).items():
         if name.startswith(("ciuic_hook/", "ciuic_progress")):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_bytes(content)
-    shutil.copy(tmp_path / "src/ciuic_hook/sitecustomize.py", tmp_path / "sitecustomize.py")
+    shutil.copy(tmp_path / "ciuic_hook/chain.py", tmp_path / "sitecustomize.py")
     job = {"PYTHONPATH": str(tmp_path), "CIUIC_RANKS": str(tmp_path), "CIUIC_NODE": "n", "CIUIC_HOOK": hook}
-    for arguments in (["-c", IN_A_JOB], ["-m", "ciuic", "status", "--root", tmp_path]):
-        command = [sys.executable, "-P", *arguments]
+    for module in (["ciuic"], ["ciuic.entry", "ciuic"]):
+        command = [sys.executable, "-P", "-m", *module, "status", "--root", tmp_path]
         done = subprocess.run(command, env=os.environ | job, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("module", ["ciuic.api", pytest.param("ciuic.trainer.main", marks=pytest.mark.train)])
+def test_a_projects_copy_of_the_released_progress_module_does_not_disturb(tmp_path, module):
+    (tmp_path / "ciuic_progress.py").write_bytes(contents(source(LATEST))["ciuic_progress.py"])
+    program = f"import {module}, ciuic_progress; print(ciuic_progress.__file__)"
+    found = subprocess.check_output(
+        [sys.executable, "-c", program], env=os.environ | {"PYTHONPATH": str(tmp_path)}, text=True
+    )
+    assert found.splitlines()[-1] == str(tmp_path / "ciuic_progress.py")

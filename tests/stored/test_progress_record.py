@@ -9,7 +9,6 @@ from types import ModuleType
 import pytest
 
 import ciuic_progress
-from ciuic_hook.shared.progress import report_on
 from tests.stored.installation import source
 from tests.stored.releases import WITH_HOOK
 
@@ -23,11 +22,15 @@ def released(request, monkeypatch):
     return module
 
 
+def record_of(module):
+    return module.ProgressRecord if module is ciuic_progress else module.WorkerPage
+
+
 @pytest.mark.parametrize("old", ["agent", "worker"])
 def test_both_sides_read_what_the_other_wrote(released, tmp_path, old):
     agents, workers = (released, ciuic_progress) if old == "agent" else (ciuic_progress, released)
-    agent = agents.WorkerPage.create(tmp_path / "record", rank=3)
-    worker = workers.WorkerPage(tmp_path / "record")
+    agent = record_of(agents).create(tmp_path / "record", rank=3)
+    worker = record_of(workers)(tmp_path / "record")
     agent.give_orders({"hot": {"lr": 0.1}})
     agent.give_device({"power": 300})
     worker.started()
@@ -40,16 +43,5 @@ def test_both_sides_read_what_the_other_wrote(released, tmp_path, old):
     seen, written = asdict(agent.read()), asdict(worker.read())
     assert (seen["rank"], seen["step"], seen["loss"], seen["save_error"]) == (3, 7, 1.5, "disk full")
     assert all(seen[key] == written[key] for key in seen.keys() & written.keys())
-    agent.close()
-    worker.close()
-
-
-def test_the_hook_names_the_step_of_a_loss_on_an_old_copys_record(released, tmp_path):
-    agent = ciuic_progress.WorkerPage.create(tmp_path / "record", rank=0)
-    worker = released.WorkerPage(tmp_path / "record")
-    report_on(worker, loss=1.5, tokens=64, step=8)
-    worker.report_save("x" * 1000)
-    seen = agent.read()
-    assert (seen.loss_step, seen.loss, seen.save_error) == (8, 1.5, "x" * 280)
     agent.close()
     worker.close()

@@ -15,8 +15,8 @@ OFFLINE = [f"run.steps={STEPS}", 'model.init_from=""']
 SECTIONS = frozenset({"run", "batch", "optimizer", "schedule", "deepspeed"})
 STORE = f"""
 import json, pathlib, sys
-from ciuic.config import dump, load
-from ciuic.config.schedule import course_of
+from contract.config import dump, load
+from contract.schedule import course_of
 config = load(pathlib.Path(sys.argv[1]), [*{OFFLINE}, "schedule.warmup=2"], only={SECTIONS})
 pathlib.Path(sys.argv[2]).write_text(dump(config))
 print(json.dumps([course_of(config).rates(n * config.batch.tokens_per_step) for n in range(1, {STEPS} + 1)]))

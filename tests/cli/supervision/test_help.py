@@ -10,8 +10,8 @@ from rich.cells import cell_len
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from ciuic.cli.main import application
 from ciuic.cli.help import GROUPS, translations
+from ciuic.cli.main import application
 from tests.commands import run_ciuic
 
 CHINESE = re.compile(r"[一-鿿]")
@@ -169,10 +169,10 @@ def test_usage_errors_are_chinese(line, error):
 @pytest.mark.parametrize("lang", ["en", "zh"])
 def test_help_loads_little(lang):
     script = (
-        "import atexit, sys, ciuic\n"
+        "import atexit, sys, ciuic.cli.main\n"
         "sys.addaudithook(lambda event, args: event == 'open' and print(args[0], file=sys.stderr))\n"
         "atexit.register(lambda: print('', *sys.modules, '', file=sys.stderr))\n"
-        "ciuic.main()"
+        "ciuic.cli.main.main()"
     )
     command = [sys.executable, "-P", "-c", script, "--help"]
     result = subprocess.run(

@@ -8,10 +8,10 @@ import pytest
 from tests.supervisor.runs import bare_run
 
 PROGRAM = """
-import atexit, gc, inspect, sys, ciuic
+import atexit, gc, inspect, sys, ciuic.cli.main
 inspect.getsourcelines = None  # pydantic's `use_attribute_docstrings` parses the source of every section
 atexit.register(lambda: print(gc.get_freeze_count(), *sys.modules, file=sys.stderr))
-ciuic.main()
+ciuic.cli.main.main()
 """
 UNUSED = {
     "apprise",
@@ -24,15 +24,20 @@ UNUSED = {
     "ciuic.cli.launch.submission",
     "ssl",
     "submitit",
-    "supervisor.dashboard",
-    "supervisor.notify",
-    "supervisor.report",
+    "ciuic.supervisor.dashboard",
+    "ciuic.supervisor.notify",
+    "ciuic.supervisor.report",
     "ciuic.supervisor.service.daemon",
     "torch",
     "transformers",
     "watchdog",
 }
-UNUSED_BY_CHECK = {"ciuic.formats.journal", "supervisor.core", "supervisor.diagnose", "supervisor.view"}
+UNUSED_BY_CHECK = {
+    "ciuic.formats.journal",
+    "ciuic.supervisor.core",
+    "ciuic.supervisor.diagnose",
+    "ciuic.supervisor.view",
+}
 
 
 @pytest.mark.parametrize("line", ["status", "status t-1", "explain t-1", "check recipe.toml"])

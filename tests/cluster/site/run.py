@@ -13,6 +13,8 @@ import sys
 import sysconfig
 from pathlib import Path
 
+from tests.sources import ROOTS
+
 CHECKOUT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(CHECKOUT))  # run by hand, with -P
 
@@ -46,7 +48,7 @@ def main() -> None:
         cache.build()
     except SiteError as error:
         sys.exit(f"site: {error}")
-    for package in ("contract", "slurm", "supervisor", "trainer"):  # the site cannot write bytecode
+    for package in ROOTS:  # the site cannot write bytecode
         compileall.compile_dir(CHECKOUT / package, quiet=2)
     if options.junitxml:
         options.junitxml.write_text("")

@@ -209,14 +209,29 @@ def test_an_image_is_sampled_and_known_to_an_agent_that_cannot_see_it(project, t
     assert image_of(project.run, 1, job) == first
 
 
-def test_the_built_in_trainer_is_edited_in_place_but_not_by_an_installation_beside_it(project):
-    project.write({"old/trainer/loop.py": "", "old/supervisor/other.py": "", "new/trainer/loop.py": "new"})
-    old, new, code = project.path / "old", project.path / "new", identity.Code()
-    first = trainer_files(old)
-    project.edit("old/supervisor/other.py")
-    assert code.compare(first, trainer_files(new)) == []
-    project.edit("old/trainer/loop.py")
-    assert code.compare(first, trainer_files(old)) == [str(old / "trainer/ciuic/trainer/loop.py")]
+def test_the_built_in_trainer_is_edited_in_place_but_not_by_an_installation_beside_it(project, monkeypatch):
+    def files_of(installation):
+        monkeypatch.setattr(
+            identity, "trainer_sources", lambda: {"loop.py": project.path / installation / "loop.py"}
+        )
+        return trainer_files()
+
+    project.write({"old/loop.py": "", "new/loop.py": "new"})
+    code, first = identity.Code(), files_of("old")
+    assert code.compare(first, files_of("new")) == []
+    project.edit("old/loop.py")
+    assert code.compare(first, files_of("old")) == [str(project.path / "old/loop.py")]
+
+
+def test_the_built_in_trainers_code_is_found_in_every_source_root():
+    names = {Path(name).parts[-2:] for name in trainer_files()}
+    assert {
+        ("trainer", "loop.py"),
+        ("config", "schedule.py"),
+        ("data", "sampling.py"),
+        ("snapshots", "writer.py"),
+    } <= names
+    assert ("service", "daemon.py") not in names
 
 
 def test_the_search_is_bounded_and_survives_odd_files(project, monkeypatch):

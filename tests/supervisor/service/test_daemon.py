@@ -268,9 +268,9 @@ def test_the_settings_of_a_run_that_has_just_ended_are_parsed_once(root) -> None
     journal.append(ev.StateChanged(state="completed", reason="test"))
     journal.close()
     program = (
-        "import sys, ciuic\n"
+        "import sys, ciuic.cli.main\n"
         "sys.addaudithook(lambda event, args: event == 'open' and print(args[0], file=sys.stderr))\n"
-        "ciuic.main()"
+        "ciuic.cli.main.main()"
     )
     command = [sys.executable, "-P", "-c", program, "supervise", "--until-done", "--root", root.path]
     done = subprocess.run(command, capture_output=True, text=True, check=True)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import supervisor
+from ciuic import supervisor
 from ciuic.cli.supervision import follow
 from ciuic.cli.supervision.commands.explain import explain
 from ciuic.cli.supervision.commands.report import report

@@ -52,7 +52,8 @@ from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.progress import Progress
 from ciuic.trainer.runtime.worker import Worker
 from ciuic.trainer.trackers.dispatcher import Tracking
-from ciuic_progress import ProgressRecord, StopFlag
+from ciuic_hook.shared.progress import ProgressRecord
+from ciuic_progress import StopFlag
 
 
 @dataclass(frozen=True, kw_only=True)

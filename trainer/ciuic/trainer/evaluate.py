@@ -15,7 +15,7 @@ from ciuic.trainer.data.packed_reader import IGNORED, LABELS, ConversationReader
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import ConfigError
 from ciuic.trainer.step import summed_loss
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 
 class Evaluation:

@@ -38,10 +38,10 @@ from ciuic.trainer.step import Instruments, Outcome, StepRequests, refuse_broken
 from ciuic_hook.shared.measuring.batch_record import Record
 from ciuic_hook.shared.measuring.flops import flop_facts
 from ciuic_hook.shared.measuring.stopwatch import stopwatch
-from ciuic_hook.shared.progress import Capability
+from ciuic_hook.shared.progress import Capability, ProgressRecord
 from ciuic_hook.shared.snapshots.schedule import following
 from ciuic_hook.shared.training.session import Session
-from ciuic_progress import ProgressRecord, StopFlag
+from ciuic_progress import StopFlag
 
 log = logging.getLogger(__name__)
 _CAPABILITIES = (

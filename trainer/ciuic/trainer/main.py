@@ -18,7 +18,8 @@ from ciuic.trainer.runtime.errors import ConfigError, TrainerError
 from ciuic.trainer.runtime.log import configure
 from ciuic.trainer.runtime.stop import install
 from ciuic.trainer.runtime.worker import Worker, worker_from_environment
-from ciuic_progress import ProgressRecord, StopFlag, page_from_environment
+from ciuic_hook.shared.progress import ProgressRecord
+from ciuic_progress import StopFlag, page_from_environment
 
 
 def main() -> int:

@@ -26,7 +26,7 @@ from ciuic.trainer.profiling.summary import PART
 from ciuic.trainer.runtime.distributed import Ranks
 from ciuic.trainer.runtime.errors import NoMemoryError, NumericsError
 from ciuic_hook.shared.measuring.stopwatch import stopwatch
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 # torch's own type on a GPU; its allocator on a CPU raises a plain RuntimeError.
 _NO_MEMORY = ("out of memory", "DefaultCPUAllocator: can't allocate memory")

@@ -11,7 +11,7 @@ import torch
 from ciuic.config.sections.batch import Batch
 from ciuic.trainer.batch.controller import Figures
 from ciuic_hook.shared.proc import read_sizes
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 

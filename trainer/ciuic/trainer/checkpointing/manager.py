@@ -43,9 +43,9 @@ from ciuic.trainer.runtime.timeouts import write_timeout_s
 from ciuic.trainer.runtime.worker import Worker
 from ciuic.trainer.step import StepRequests
 from ciuic_hook.shared.background import Background
+from ciuic_hook.shared.progress import ProgressRecord
 from ciuic_hook.shared.snapshots.capture import replaced
 from ciuic_hook.shared.training.global_generators import random_state, set_random_state
-from ciuic_progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 

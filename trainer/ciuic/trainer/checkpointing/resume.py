@@ -18,7 +18,7 @@ from ciuic.trainer.runtime.errors import RefusedError
 from ciuic.trainer.runtime.progress import Progress
 from ciuic.trainer.runtime.shared_reads import SharedReads
 from ciuic.trainer.runtime.worker import UNKNOWN_GENERATION, Worker
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from torch._dynamo.exc import FailOnRecompileLimitHit, Unsupported
 from torch.utils.checkpoint import checkpoint
 
 from ciuic.states import Phase
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 

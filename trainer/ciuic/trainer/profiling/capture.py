@@ -12,7 +12,7 @@ from ciuic.states import Phase
 from ciuic.trainer.profiling.parts import Parts
 from ciuic.trainer.runtime.worker import Worker
 from ciuic_hook.shared.measuring.capture import Capture
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 

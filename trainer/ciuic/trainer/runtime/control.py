@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ciuic.states import Phase
 from ciuic.trainer.runtime.channel import Channel
 from ciuic_hook.shared.background import Background
-from ciuic_progress import ProgressRecord
+from ciuic_hook.shared.progress import ProgressRecord
 
 T = TypeVar("T")
 

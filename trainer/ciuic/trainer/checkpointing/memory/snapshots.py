@@ -16,11 +16,11 @@ from ciuic.formats.snapshots.client import SnapshotClient
 from ciuic.formats.snapshots.records import encode_manifest
 from ciuic.trainer.checkpointing.memory.zero3 import PartitionedState
 from ciuic.trainer.runtime.distributed import Ranks
+from ciuic_hook.shared.progress import ProgressRecord
 from ciuic_hook.shared.snapshots.capture import on_its_own, replaced
 from ciuic_hook.shared.snapshots.schedule import Boundary, Risks
 from ciuic_hook.shared.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.shared.training.retry import Retry
-from ciuic_progress import ProgressRecord
 
 
 class _Collector(TorchCheckpointEngine):  # type: ignore[misc]
