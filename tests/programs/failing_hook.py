@@ -19,10 +19,10 @@ import torch.distributed as dist
 WANTED, RANK, STEPS = set(sys.argv[1:]), int(os.environ["RANK"]), 9
 EVERY = next((int(word[6:]) for word in WANTED if word.startswith("every-")), 1)
 DEVICE = f"cuda:{RANK}" if "cuda" in WANTED else "cpu"
-FEATURES = ("/interface.py", "/taker.py", "/writer.py", "/transfer.py", "/buffers.py", "/_checking.py")
+FEATURES = ("/interface.py", "/taker.py", "/writer.py", "/transfer.py", "/buffers.py", "/checking.py")
 # These are the guards, return an attribute, or decide from what all ranks share when they enter a collective.
 ORDERING = {
-    *("Snapshots.between_steps", "Snapshots.close", "urgency", "following"),
+    *("TrainingSnapshots.between_steps", "TrainingSnapshots.close", "urgency", "following"),
     *("Risks.follow", "Risks.saved", "Retry.approaches"),
     *(
         f"SnapshotTaker.{name}"

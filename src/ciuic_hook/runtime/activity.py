@@ -28,7 +28,7 @@ _COMMUNICATION = (
     "/distributed_c10d.py",
     "/_functional_collectives.py",
     "/nn/parallel/distributed.py",
-    "/_point_to_point.py",
+    "/point_to_point.py",
 )
 STEPPED = threading.Event()  # set by this process's first optimizer step
 counted: dict[str, Any] = {}  # fields for the rank's record, which the training thread has no time to write
