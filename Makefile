@@ -14,7 +14,7 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -P -m pytest
 UNIT = $${SYSTEM:+--system} $${PREFIX:+--prefix "$$PREFIX"} $${DESTDIR:+--destdir "$$DESTDIR"}
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo submit config-named supervise status slurm-up slurm-down slurm-kill-node slurm-start-node install-service uninstall-service reference wheelhouse image image-sqsh image-sif image-report test test-quick \
+.PHONY: help install setup demo submit config-named supervise status slurm-up slurm-down slurm-kill-node slurm-start-node install-service uninstall-service reference wheelhouse image image-sqsh image-sif image-report test test-long test-quick durations \
         test-full test-site test-hosts test-kubernetes test-driver test-gpu check fix bench bench-mirror bench-slurm clean
 
 help: ## list the targets
@@ -71,12 +71,18 @@ slurm-kill-node: ## kill a test node's slurmd and its processes: NODE=n2 [KEEP=1
 slurm-start-node: ## restart a test node: NODE=n2
 	@$(PYTHON) -P tests/cluster/slurm_cluster.py start-node "$(NODE)"
 
-test: $(DEV) ## run the tests that are not marked slow
-	@$(PYTEST) -n $(WORKERS) -m "not slow"
-	@echo "left out: the tests marked slow (wider matrices, Slurm's own timeouts, downloads); make test-full runs them"
+test: $(DEV) ## run the short tests and one real recovery for each kind of program
+	@$(PYTEST) -n $(WORKERS) -m "not slow and not long"
+	@echo "left out: make test-long runs the other real runs, and make test-full the wider matrices too"
 
-test-quick: $(DEV) ## run the tests of pure logic, within 90 seconds
-	@$(PYTEST) -n 2 -m "quick" tests/contract tests/docs tests/slurm tests/supervisor tests/trainer/batch/test_controller.py tests/test_chinese.py
+test-long: $(DEV) ## run the other tests that are not marked slow; CI runs it after make test
+	@$(PYTEST) -n $(WORKERS) -m long
+
+test-quick: $(DEV) ## run the tests of pure logic
+	@$(PYTEST) -n 2 -m "quick and not slow"
+
+durations: $(DEV) ## run make test and make test-long as one, and store the durations that divide them
+	@$(PYTEST) -n $(WORKERS) -m "not slow" --store-durations
 
 test-full: $(DEV) ## as root: run all tests in shards, and fail on avoidable skips [SHARD=NAME FULL_CACHE=DIR ARGS=...]
 	@$(BIN)/python -P tests/full/run.py $(if $(FULL_CACHE),--cache "$(FULL_CACHE)") $(addprefix --shard=,$(SHARD)) -- $(ARGS)
@@ -137,4 +143,4 @@ image-report: ## run doctor in the image, to compare with `ciuic doctor --json` 
 	@$(ENGINE) run --rm "$(IMAGE)"
 
 clean: ## remove the environment and caches; runs are kept
-	@rm -rf "$(VENV)" .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist *.egg-info
+	@rm -rf "$(VENV)" .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist

@@ -115,7 +115,7 @@ def _execute(command: list[str], env: dict[str, str], cwd: str, output: list[str
 if __name__ == "imported":  # in the server
     for module in PRELOADED:
         importlib.import_module(module)
-    importlib.import_module("ciuic").application()
+    importlib.import_module("ciuic.cli.main").application()
     importlib.import_module("ciuic.supervisor.diagnose.catalogue").load()
     gc.freeze()
 elif __name__ == "__main__":

@@ -48,7 +48,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     root = config.rootpath
     for item in items:
         place = str(Path(item.path).relative_to(root))
-        slow = {"train", "slow", "slurm", "gpu", "netns"} & {mark.name for mark in item.iter_markers()}
+        slow = {"train", "slow", "long", "slurm", "gpu", "netns"} & {
+            mark.name for mark in item.iter_markers()
+        }
         if place.startswith(QUICK) and place not in LONG and not slow:
             item.add_marker(pytest.mark.quick)
     config.stash[COLLECTED] = list(items)
@@ -122,11 +124,13 @@ def gpu_bench(tmp_path, gpu_warm, corpus):
 
 
 @pytest.fixture
-def harness(tmp_path):
+def harness(tmp_path, tmp_path_factory, request):
     """For a test that injects faults into a real run."""
     from tests.harness.harness import Harness
 
+    base = tmp_path_factory.getbasetemp()
     with Harness(tmp_path) as made:
+        made.controls = base.parent if hasattr(request.config, "workerinput") else base
         yield made
 
 

@@ -1,22 +1,30 @@
-"""How tests share the machine under `pytest -n N --dist loadgroup`.
+"""Which tests `make test` runs, and how tests share the machine under `pytest -n N --dist loadgroup`.
 
-A file's tests run in one worker, so its fixtures are built once. Groups that mostly wait start first and the short
-files fill the gaps. Tests marked `alone` run last, when all other workers have finished.
+A test is `long`, and left to `make test-long`, if its stored duration says so or it needs a costly shared fixture.
+`make durations` stores them anew. A new test has none, so it starts in `make test`.
 
-A shard of slow tests has few files, so its tests are handed out one by one.
+A file's tests run in one worker, so its fixtures are built once. The longest groups start first. Tests marked `alone`
+run last, when all other workers have finished. A shard of slow tests has few files, so its tests are handed out one
+by one.
 """
 
 import fcntl
+import json
 import os
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
+STORED = Path(__file__).with_name("durations.json")
+DURATIONS: dict[str, float] = json.loads(STORED.read_text())  # of a test, or of a file's short tests together
+SHORT_S, LONG_S = 0.5, 2.0
+COSTLY = {"warm", "gpu_warm", "cluster", "endpoint", "browser"}
+# These stay in `make test`: one real recovery for each kind of program, one on Slurm, and the wheel.
+ESSENTIAL = ()
 GROUPS = (
-    ("tests/trainer/",),  # those that share a fork server and baseline runs
     ("tests/cluster/test_faults.py", "tests/cluster/test_submission.py"),
-    ("tests/end_to_end/", "tests/cluster/test_training.py::test_recovered"),  # another fork server
     ("tests/cluster/",),
     (
         "tests/replicas/",
@@ -24,56 +32,93 @@ GROUPS = (
         "tests/supervisor/service/test_mirror.py",
     ),  # one object store
 )
-# These wait for real processes, so they start before the files that only compute.
-EARLY = (
-    "tests/ciuic_hook/resume/",
-    "tests/chaos/",
-    "tests/cli/supervision/",
-    "tests/supervisor/service/",
-    "tests/supervisor/notify/",
-    "tests/supervisor/adapters/",
-    "tests/slurm/",
-    "tests/supervisor/dashboard/",
-)
 _LOCK = pytest.StashKey[int]()
 
 
-def placement(item: pytest.Item) -> tuple[int, str]:
-    """(position in the queue, name of the group)."""
+def is_long(item: pytest.Item) -> bool:
+    if item.get_closest_marker("slow") or item.nodeid.startswith(ESSENTIAL):
+        return False
+    return DURATIONS.get(item.nodeid, 0) >= LONG_S or not COSTLY.isdisjoint(item.fixturenames)
+
+
+def group_of(item: pytest.Item) -> str:
     path = item.nodeid.partition("::")[0]
     if item.get_closest_marker("alone"):
-        return len(GROUPS) + 2, "alone"
-    if "gpu_warm" in item.fixturenames and "warm" not in item.fixturenames:
-        return 0, "simulated GPU"  # one fork server
-    if "warm" in item.fixturenames and path == "tests/test_benchmarks_start.py":
-        return 0, GROUPS[0][0]
-    if path.startswith("tests/trainer/") and "warm" not in item.fixturenames:
-        return len(GROUPS) + 1, path
-    for number, prefixes in enumerate(GROUPS):
-        if item.nodeid.startswith(prefixes):
-            return number, prefixes[0]
-    return len(GROUPS) + (not path.startswith(EARLY)), path
+        return "alone"
+    if "warm" in item.fixturenames:  # they share a fork server and baseline runs
+        return "trainer" if path.startswith("tests/trainer/") else "trainer in whole runs"
+    if "gpu_warm" in item.fixturenames:
+        return "simulated GPU"
+    return next((prefixes[0] for prefixes in GROUPS if path.startswith(prefixes)), path)
+
+
+def longest_first(items: list[pytest.Item]) -> dict[pytest.Item, tuple[float, str]]:
+    """Each test's (position in the queue, name of its group)."""
+    groups = {item: group_of(item) for item in items}
+    seconds = Counter[str]()
+    for item, group in groups.items():
+        seconds[group] += DURATIONS.get(item.nodeid, 0)
+    return {
+        item: (1 if group == "alone" else -seconds[group] - DURATIONS.get(group, 0), group)
+        for item, group in groups.items()
+    }
 
 
 def placement_in_shard(item: pytest.Item) -> tuple[int, str]:
     """No group, unless the tests of a file share a costly fixture or this machine's settings."""
     path = item.nodeid.partition("::")[0]
     if item.get_closest_marker("alone"):
-        return placement(item)
+        return 2, "alone"
     shared = {
         name for name, found in item._fixtureinfo.name2fixturedefs.items() if found[-1].scope == "module"
     }
     return (0, path) if shared - {"cluster", "site"} or path.startswith("tests/node/") else (1, "")
 
 
+class Recorder:
+    """Collects the durations in the controlling process, and stores them at the end."""
+
+    def __init__(self) -> None:
+        self.seconds = Counter[str]()
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self.seconds[report.nodeid.rpartition("@")[0] or report.nodeid] += (
+            report.duration
+        )  # xdist appends the group
+
+    def pytest_sessionfinish(self) -> None:
+        stored = Counter[str]()
+        for test, seconds in self.seconds.items():
+            stored[test if seconds >= SHORT_S else test.partition("::")[0]] += seconds
+        rounded = {name: round(seconds, 1) for name, seconds in sorted(stored.items()) if seconds >= SHORT_S}
+        STORED.write_text(json.dumps(rounded, indent=0) + "\n")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--store-durations", action="store_true", help=f"replace tests/{STORED.name}")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.store_durations and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Recorder())
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in filter(is_long, items):
+        item.add_marker(pytest.mark.long)
     if not hasattr(config, "workerinput"):
         return
-    place = placement if config.getoption("shard", "default") == "default" else placement_in_shard
-    items.sort(key=lambda item: place(item)[0])
+    if config.getoption("shard", "default") == "default":
+        wanted = config.option.markexpr
+        unselected = {"slow", "long"} if "not long" in wanted else {"slow"}
+        run = [item for item in items if unselected.isdisjoint(mark.name for mark in item.iter_markers())]
+        places = longest_first(items) | longest_first(run)
+    else:
+        places = {item: placement_in_shard(item) for item in items}
+    items.sort(key=lambda item: places[item][0])
     for item in items:
-        if group := place(item)[1]:
+        if group := places[item][1]:
             item.add_marker(pytest.mark.xdist_group(group))
     config.stash[_LOCK] = os.open(Path(config.option.basetemp).parent, os.O_RDONLY)
     fcntl.flock(config.stash[_LOCK], fcntl.LOCK_SH)

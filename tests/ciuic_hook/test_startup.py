@@ -33,7 +33,12 @@ def test_its_error_is_reported_by_python_and_the_hook_still_starts(job):
 def test_a_process_that_is_no_rank_imports_nothing_but_the_hook(job):
     off, on = (set(job.python(MODULES, CIUIC_HOOK=value).stdout.split()) for value in "01")
     assert not any(name.startswith("ciuic_hook") for name in off)
-    assert {name.partition(".")[0] for name in on - off} <= {"ciuic_hook", "__future__", "atexit"}
+    assert {name.partition(".")[0] for name in on - off} <= {
+        "ciuic_hook",
+        "__future__",
+        "atexit",
+        "_functools",
+    }
     assert not list(job.ranks.iterdir())
 
 

@@ -57,7 +57,7 @@ def test_every_prefix_takes_a_file_and_is_listed_once():
     [
         ("new", False, False, ["default"]),
         ("new", True, False, ["other"]),
-        ("resume", True, False, ["resume"]),
+        ("ciuic_hook/resume", True, False, ["resume"]),
         ("driver", False, False, ["driver"]),
         ("hosts", True, False, ["hosts"]),
         ("kubernetes", True, False, ["kubernetes"]),

@@ -11,6 +11,7 @@
 `python` names the interpreter of another installation, such as that of `tests.stored.installation.Released`.
 """
 
+import hashlib
 import json
 import os
 import shutil
@@ -18,7 +19,7 @@ import subprocess
 import sys
 import tempfile
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from ciuic.agent.workers.progress_records import page_directory
@@ -52,6 +53,8 @@ UNMANAGED = 'metadata.labels={"ciuic.io/watchdog" = "false"}'
 class Harness:
     """A context manager. It ends the runs and supervisors that it has started."""
 
+    controls: Path | None = None  # the session's cache of control runs
+
     def __init__(self, folder: Path, project="project"):
         self.folder, self.project, self.root = folder, folder / project, Root(path=folder / "runs")
         self._iterations, self._log = folder / "iterations", folder / "supervisor.log"
@@ -80,15 +83,28 @@ class Harness:
         return self.gates[-1]
 
     def control(self, *command) -> Path:
-        """Run a command to its end without ciuic or gates, in a new folder with the added files. Returns that folder."""
-        folder = Path(tempfile.mkdtemp(prefix="control-", dir=self.folder))
+        """Run a command to its end without ciuic or gates, in a new folder with the added files. Returns that folder.
+
+        The same files, command and environment are run once in a session; later callers get a copy.
+        """
+        folder, environment = (
+            Path(tempfile.mkdtemp(prefix="control-", dir=self.folder)),
+            self._user_environment(),
+        )
         for name in self._added:
             shutil.copy(self.project / name, folder)
-        environment = self._user_environment()
+        inputs = [*sorted(folder.iterdir()), *(Path(word) for word in command[1:] if Path(word).is_file())]
+        variables = sorted(item for item in environment.items() if not item[0].startswith("PYTEST_"))
+        key = repr([command, variables, [(path.name, path.read_bytes()) for path in inputs]])
+        cached = (self.controls or self.folder) / f"cached-{hashlib.sha256(key.encode()).hexdigest()}"
+        if cached.exists():
+            return shutil.copytree(cached, folder, symlinks=True, dirs_exist_ok=True)
         done = subprocess.run(
             command, cwd=folder, env=environment, capture_output=True, text=True, check=False, timeout=300
         )
         assert done.returncode == 0, done.stderr[-3000:]
+        with suppress(OSError):  # another worker was faster
+            shutil.copytree(folder, cached.with_name(folder.name + ".copy"), symlinks=True).rename(cached)
         return folder
 
     # ciuic
