@@ -137,7 +137,7 @@ def _adapter(module: str, function: str) -> Callable[[ModuleType], object]:
 
 
 def page_for_program() -> str | None:
-    """For `ciuic_progress`: the page on which the program reports by itself.
+    """For `ciuic_progress`: the progress record in which the program reports by itself.
 
     Empty in a helper of a rank; None if the hook is not active.
     """

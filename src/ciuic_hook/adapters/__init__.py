@@ -1,1 +1,1 @@
-"""One module for each library that the hook instruments, imported right after that library."""
+"""One folder for each library that the hook instruments, one for `keep` loops, and what they share."""

@@ -40,7 +40,7 @@ class Findings:
 
 
 class Checker:
-    """One rank's, for one training. In order: `before_load`, `loaded`, `begin`, and for a resume `conclude`."""
+    """Records and checks a rank's state. In order: `before_load`, `loaded`, `begin`, on a resume `conclude`."""
 
     def __init__(
         self, program: StateAdapter, rank: int, size: int, match: Match, report: Callable[..., None]

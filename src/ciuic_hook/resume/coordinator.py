@@ -34,7 +34,7 @@ _EXPECTED = "expected"  # in the source of a check that has stopped at a repeate
 
 
 class ResumeCoordinator:
-    """One rank's. The framework loads `snapshot`, or else `decision.save`; `loaded` and `began` follow."""
+    """Coordinates one rank's resume. In order: the framework loads `source`, then `loaded`, then `began`."""
 
     def __init__(
         self, job: RunContext, ranks: Ranks, decision: ResumeDecision, program: StateAdapter

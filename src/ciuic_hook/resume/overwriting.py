@@ -12,7 +12,7 @@ _FEATURE = "guarding the checkpoint"
 
 
 class Guard:
-    """`protects`: this start was given a checkpoint that it must load. In doubt, it counts as loaded."""
+    """Stops the program before it overwrites a checkpoint that it has not loaded. In doubt, it counts as loaded."""
 
     def __init__(self, job: RunContext) -> None:
         entries = job.entries()
@@ -20,7 +20,7 @@ class Guard:
         self._job = job
         self._save = save if job.settings.protect and save and restart and restart.save == save.name else None
         self._awaits_first = newest(entries, Kind.SAVED) is None
-        self.protects = self._save is not None
+        self.protects = self._save is not None  # this start was given a checkpoint that it must load
         self._folder, files = (os.path.realpath(save.folder), save.files) if save else ("", {})
         self._files = tuple(os.path.join(self._folder, name) for name in files)
         self._sizes = {size for size, _ in files.values()}

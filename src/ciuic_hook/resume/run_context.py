@@ -38,7 +38,7 @@ _DURABLE = {Kind.SAVED, Kind.DOUBTED, Kind.FINISHED, Kind.LEFT, Kind.RELEASED}
 
 
 class RunContext:
-    """One per process; see `current_context`."""
+    """The run's settings and ledger in this process. `current_context` keeps one instance per generation."""
 
     def __init__(self, mailbox: str, settings: Settings) -> None:
         self.settings = settings

@@ -39,7 +39,7 @@ class Order(IntEnum):
 
 
 class SaveRecorder:
-    """One rank's. A save begins with `before_save`, and counts once one rank has called `saved`."""
+    """Records one rank's saves. A save begins with `before_save`, and counts once one rank has called `saved`."""
 
     def __init__(self, job: RunContext, ranks: Ranks, decision: ResumeDecision, checker: Checker) -> None:
         self._job, self._ranks, self._checker = job, ranks, checker

@@ -33,7 +33,7 @@ class _Pass:
 
 
 class Batches:
-    """Follows one training. `loader()`: its own, or None. `step()`: the number of complete steps."""
+    """Records a training's current batch. `loader()`: its loader, or None. `step()`: its completed steps."""
 
     active: Batches | None = None
     rereads = False  # batches are being read only to pass them

@@ -81,7 +81,7 @@ def write_status_on_exit(path: str) -> None:
 
 
 def report_exception(rank: Rank, error: BaseException) -> None:
-    """Put the exception on the page, unless the program has put its own account there."""
+    """Put the exception in the progress record, unless the program has put its own account there."""
     if rank.page.read().exception is None or not rank.reports_itself():
         rank.page.exception(type(error).__name__, str(error))
     if rank.record.left and not rank.reports_itself():  # by this exception

@@ -50,7 +50,7 @@ def has_too_many(value: Any) -> bool:
 
 
 class Generators:
-    """Those that some objects refer to, such as a data set and a collator, whichever library they are from.
+    """The random generators, of any library, that some objects refer to, such as a data set and a collator.
 
     One may be made at its first use, so `state` searches twice. After that it is cheap.
     """

@@ -40,7 +40,7 @@ _SAVE_WAIT_S, _EXIT_WAIT_S, _RESTART_WAIT_S = 600.0, 10.0, 60.0
 
 
 class NanMonitor:
-    """One per process. Call its methods through `run`.
+    """Detects non-finite losses, norms and weights in this process. Call it through `run`: one call at a time.
 
     `stops`: non-finite weights end the process; with `trials_may_diverge`, only if the agent restarts it.
     `resumed`: the program may have loaded a checkpoint. `training` names the current one, if the hook resumes it.
@@ -74,7 +74,7 @@ class NanMonitor:
         self._report: dict[str, Any] = {}
 
     def run(self, method: Callable[..., Any], *arguments: Any) -> Any:
-        """An error turns the watch off, and the agent then goes by the program's output."""
+        """An error turns the monitor off, and the agent then goes by the program's output."""
         return None if outlives_run() else self.run_in_hook(method, *arguments)
 
     def run_in_hook(self, method: Callable[..., Any], *arguments: Any) -> Any:
@@ -419,7 +419,7 @@ watch = NanMonitor()
 
 
 class Ending:
-    """When a framework is to end a training that has diverged. All ranks create one for each training."""
+    """Decides when a framework ends a training that has diverged. All ranks create one for each training."""
 
     _trainings = 0
 

@@ -127,7 +127,7 @@ def _numbers(*, sibling: bool) -> dict[str, int]:
 
 
 def _inherited_page(record: RankRecord, *, sibling: bool) -> str:
-    """The page that the agent made, if no launcher stands between the agent and this process."""
+    """The progress record that the agent made, if no launcher stands between the agent and this process."""
     path = os.environ.get(VARIABLE, "")
     launched = sibling or origin.is_child() or process_role.below_launcher() or process_role.below_srun()
     if (
@@ -146,7 +146,7 @@ def _inherited_page(record: RankRecord, *, sibling: bool) -> str:
 def _own_page(record: RankRecord) -> str:
     path = os.path.join(process_role.directory(), f"{process_role.node()}-p{record.pid}")
     before = read_record(record_path(process_role.directory(), process_role.node(), record.pid))
-    if before is None or before.started != record.started:  # after exec, the agent has the page mapped
+    if before is None or before.started != record.started:  # after exec, the agent has the file mapped
         Path(path).unlink(missing_ok=True)
         ProgressRecord.create(Path(path), rank=record.rank).close()
     return path

@@ -20,7 +20,7 @@ _STACKS = ".stacks"
 
 
 class Page(ProgressRecord):
-    """What only the hook needs."""
+    """The rank's progress record, with the access to its counter that only the hook needs."""
 
     def tick(self) -> None:
         """Count as progress, with step and phase unchanged."""
@@ -53,7 +53,7 @@ class Rank:
                 self.write()
 
     def reports_itself(self) -> bool:
-        """Whether the program marks the page, so that the hook must not."""
+        """Whether the program writes the progress record, so that the hook must not."""
         return self.record.source is Source.PROGRAM
 
     def offer_stacks(self) -> None:

@@ -16,14 +16,14 @@ _MOST, _STEADY = 64, 3  # batches that are kept, and steps that prove a read-ahe
 
 
 class ReadAhead:
-    """Of one loader. `exact`: True if what `state` holds is the surplus, False if it is not, None if unknown."""
+    """Saves and replays the batches that a loop has taken from one loader but not yet trained on."""
 
     def __init__(self, fails: Callable[[Any], object]) -> None:
         """`fails`: whether a save could not hold these batches."""
         self._fails = fails
         self.replay: deque[Any] = deque()
         self.lead = 0  # the number of the pass that was begun before the loop and continued in it
-        self.exact: bool | None = True
+        self.exact: bool | None = True  # whether what `state` holds is the surplus; None if unknown
         self._recent: deque[Any] = deque(maxlen=_MOST)
         self._counts, self._early = Counter[int](), set[int]()  # by pass: in this step; read before the loop
         self._first: int | None = None  # the count of the first step, and that of a usual one

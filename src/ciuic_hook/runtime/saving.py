@@ -22,7 +22,7 @@ _LAUNCHER_PAUSE_S = 1.0  # lets the agent hold the launcher, which would kill th
 
 
 class SaveRequest(Session):
-    """The session of one training by Trainer or Lightning."""
+    """Handles requests to save during one training. Ranks do not communicate until the signal arrives."""
 
     _flag: StopFlag | None = None  # outlives a training: a late signal must neither kill nor get lost
     _handler: object = None

@@ -19,7 +19,7 @@ _STOPS_EARLY = re.compile(r"Prun|Stop(?!Iteration)|TunerExit")  # as Optuna's Tr
 
 
 class StepReporter:
-    """Marks the rank's page, unless the program does so itself or another training holds it."""
+    """Reports a training's progress. Only the `holder` writes the record, and not if the program does so itself."""
 
     holder: StepReporter | None = None
 
@@ -30,7 +30,7 @@ class StepReporter:
 
     @classmethod
     def open(cls, framework: str) -> StepReporter | None:
-        """Take the page. None inside another training, and in a process that is no rank."""
+        """Take the progress record. None inside another training, and in a process that is no rank."""
         holder = cls.holder
         # These never say that they have finished, and frameworks run on top of them.
         if holder is not None and holder.rank is this_process.current() and holder.framework not in OBSERVED:

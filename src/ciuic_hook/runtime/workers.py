@@ -26,7 +26,7 @@ _started, _restarting = Counter[str](), set[str]()
 
 
 class Workers:
-    """Of one loader, in the rank's process. Follows the first iterator that is made while it is `expected`."""
+    """Tracks the random state of one loader's workers in the rank: of the first iterator made while `expected`."""
 
     expected: Workers | None = None
 
@@ -174,7 +174,7 @@ class _Batch(NamedTuple):
 
 
 class _Worker:
-    """In a worker's process: surrounds the loader's two functions."""
+    """Wraps a worker's init and collate functions, to restore its generators and send their state with batches."""
 
     def __init__(self, loader: Any, states: dict[int, bytes]) -> None:
         self._init, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states

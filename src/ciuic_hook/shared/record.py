@@ -44,9 +44,9 @@ class RankRecord:
     saves: bool = False  # whether it answers SIGUSR1 with a checkpoint and exit code 75
     exit_code: int | None = None  # set by the process as it exits, or by a parent that has the hook
     confirmed: bool = False  # it has joined a process group or trains; until then the record may be removed
-    numerics: dict[str, Any] = field(default_factory=dict, hash=False)  # the report of its NaN watch
+    numerics: dict[str, Any] = field(default_factory=dict, hash=False)  # the report of its NaN monitor
     parent: int = 0  # for a rank that is gone before the agent looks
-    keeper: int = 0  # the parent that can restart it warm
+    keeper: int = 0  # pid of the rank proxy that can restart it warm
     cold: dict[str, Any] = field(
         default_factory=dict, hash=False
     )  # why there is none: a message's code and args

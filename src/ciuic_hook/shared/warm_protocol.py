@@ -1,10 +1,10 @@
-"""What the node agent and the keepers have in common. Orders and replies are JSON files in the hook's folder."""
+"""What the node agent and the rank proxies share. Commands and replies are JSON files in the hook's folder."""
 
 from __future__ import annotations
 
 import os
 
-VARIABLE = "CIUIC_WARM"  # which processes get a keeper
+VARIABLE = "CIUIC_WARM"  # which processes get a rank proxy
 ANY, DIRECT = "any", "direct"  # DIRECT: only the agent's own commands, and ranks below a launcher
 KEEPER, WITNESS, TEMPLATE = HELPERS = ("ciuic-keeper", "ciuic-signals", "ciuic-template")  # process names
 HOLD, START, RELEASE = "hold", "start", "release"
@@ -16,7 +16,7 @@ CHANGING = frozenset(
 
 
 def order_path(folder: str, keeper: int) -> str:
-    """SIGCHLD makes the keeper read it."""
+    """SIGCHLD makes the rank proxy read it."""
     return os.path.join(folder, f"keeper-{keeper}.order")
 
 

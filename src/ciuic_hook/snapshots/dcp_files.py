@@ -30,7 +30,7 @@ class DcpState(dict[str, Any]):
 
 
 class DcpFiles:
-    """One rank's. `highest` is a collective: the maximum of each number over all ranks."""
+    """Lays out one rank's state as DCP files. `highest` is a collective: each number's maximum over all ranks."""
 
     def __init__(self, rank: int, highest: Callable[[list[int]], list[int]]) -> None:
         self._rank, self._highest = rank, highest
@@ -97,7 +97,7 @@ class _File(Records):
 
 
 class _Layout:
-    """Creating it is a collective. `reads`: the files that hold this rank's state, of which it writes only a part."""
+    """A state's DCP layout, made collectively. `reads`: the files with this rank's state; it writes only some."""
 
     def __init__(self, rank: int, state: DcpState, group: Any) -> None:
         from torch.distributed import checkpoint

@@ -1,8 +1,8 @@
 """The snapshots of one training of a custom script, as an adapter uses them.
 
-A snapshot is the framework's own checkpoint, which `Program.collect` returns as objects, and each rank's record for
-the check of a resume. `taker` hands both to the node's server, at the steps that `schedule` selects. After a restart,
-`loader` gets them back and shows the checkpoint as a path, which the framework loads with its own code.
+A snapshot is the framework's own checkpoint, which `StateAdapter.collect` returns as objects, and each rank's
+record for the check of a resume. `taker` hands both to the node's server, at the steps that `schedule` selects.
+After a restart, `loader` gets them back and shows the checkpoint as a path, which the framework's own code loads.
 
 Every rank calls each operation, in the order below and at the same steps.
 """
@@ -20,7 +20,7 @@ _CLOSING = "closing a loaded snapshot"
 
 
 class TrainingSnapshots:
-    """At most one snapshot is open, and only until the first step has ended."""
+    """Loads and takes a training's snapshots. At most one is open, and only until the first step has ended."""
 
     def __init__(self, loader: SnapshotLoader, taker: SnapshotTaker) -> None:
         self._loader, self._taker = loader, taker

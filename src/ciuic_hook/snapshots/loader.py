@@ -40,7 +40,7 @@ class Loaded:
 
 
 class SnapshotLoader:
-    """See `Snapshots` for when each operation is called."""
+    """Opens the snapshot to resume from, on all ranks or on none. See `TrainingSnapshots` for the order of calls."""
 
     def __init__(
         self, job: RunContext, ranks: Ranks, decision: ResumeDecision, program: StateAdapter

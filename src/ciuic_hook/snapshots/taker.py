@@ -59,7 +59,7 @@ class _Vote(NamedTuple):
 
 
 class SnapshotTaker:
-    """See `Snapshots` for when each operation is called."""
+    """Takes a training's snapshots. All ranks enter the same collectives; see `TrainingSnapshots` for the calls."""
 
     def __init__(
         self,

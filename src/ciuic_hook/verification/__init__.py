@@ -1,1 +1,1 @@
-"""Checks a resume against what was recorded with the save, for scripts and the built-in trainer."""
+"""Describes, compares and restores a script's objects, to check a resume against the record of its save."""

@@ -37,7 +37,7 @@ _STEPS = 2  # that are watched after each start
 
 
 class Place:
-    """`parts` is empty if the iterator has no state of its own. `exact`: those of them that no loader restores."""
+    """An iterator's position: `parts`, empty if it has no state of its own. `exact`: those no loader restores."""
 
     def __init__(self, iterator: Any) -> None:
         self.exact, self.is_lost = list[Any](), False
@@ -146,7 +146,7 @@ def _digest(value: Any) -> int:
 
 
 class Iterators:
-    """Those that a training has when it begins, by path."""
+    """Detects which of a training's initial iterators have begun again after a resume, by path."""
 
     def __init__(self, objects: Mapping[Any, Any]) -> None:
         self._watched, self._steps = dict(objects), set[int]()

@@ -28,7 +28,7 @@ _OWN_HOOK = ""  # as the kind of a part
 
 
 class CreatedObjects:
-    """Created when the training begins. What cannot be pickled is left out, and then differs after a resume."""
+    """Records and recreates what a training has made since `first`. What cannot be pickled differs on a resume."""
 
     def __init__(self, first: Reachable) -> None:
         self._nodes = first.nodes

@@ -105,7 +105,7 @@ class Optimizers:
 
 
 class Gradients:
-    """Those that a loop accumulates over several steps: of each optimizer that has not updated, or ever kept them.
+    """Saves the gradients accumulated over steps: of each optimizer that has not updated, or has ever kept them.
 
     Only the step after an update shows whether the loop keeps them. Until then, they count if they are small.
     """

@@ -55,7 +55,7 @@ class _TooLarge(BaseException):
 
 
 class Reachable:
-    """`nodes` has parents before their children. Do not keep it: it refers to the program's tensors."""
+    """Describes a training's objects by path, parents first. Do not keep it: it refers to the program's tensors."""
 
     def __init__(
         self,

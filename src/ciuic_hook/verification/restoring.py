@@ -19,7 +19,7 @@ from ciuic_hook.verification.reachable import Node, Path, Reachable
 
 
 class Restorer:
-    """Passes over what it cannot restore; the caller compares again."""
+    """Writes recorded values into live objects. It skips what it cannot restore; the caller compares again."""
 
     def __init__(
         self, live: Reachable, nodes: Mapping[Path, Node], tensors: Mapping[Path, Any], device: Any

@@ -21,7 +21,7 @@ _NO_STATE = {kinds.HANDLE, kinds.IGNORED}
 
 
 class State:
-    """Create it before the callbacks that begin a training, and call `begin` after them.
+    """Tracks what a training changes. Create it before the callbacks that begin one, and call `begin` after them.
 
     Tensors that those make count as changed, since they may be copies of the weights. Other values are settings.
     """

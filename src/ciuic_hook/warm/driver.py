@@ -30,8 +30,9 @@ _USES = ("_cuda_init", "_cuda_setDevice", "_cuda_resetPeakMemoryStats", "_cuda_r
 
 
 class Driver:
-    """`ask(query)`: a child's result in a tuple, which is empty if there is none.
+    """Defers the GPU driver's start. `use` tries to park before it opens the driver, which then stays open.
 
+    `ask(query)`: a child's result in a tuple, which is empty if there is none.
     `park` parks at once, if it can. `importing`: whether a library is being imported.
     """
 

@@ -43,7 +43,7 @@ def fork() -> int:
 
 
 def fork_to(keeper: int, announce: Callable[[int], object]) -> bool:
-    """Fork a child of the keeper. True in that child; `announce` gets its pid, in a process in between."""
+    """Fork a child of the rank proxy. True in that child; `announce` gets its pid, in a process in between."""
     if middle := fork():
         _reap(middle)
         return False

@@ -20,8 +20,9 @@ _TASKS = "/proc/self/task"
 
 
 class Origins:
-    """Native code raises no event, so what is new belongs to the place of the previous mark.
+    """Records the file and line that started each thread and child process, and opened each descriptor.
 
+    Native code raises no event, so what is new belongs to the place of the previous mark.
     `module_ended` is called when a module's top level has run.
     """
 

@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 
 
 class Patches:
+    """Replaces attributes until `undo`. After that it replaces nothing, and its wrappers only call the originals."""
+
     def __init__(self) -> None:
         self.active = True
         self._made: list[tuple[Any, str, Any, Any]] = []

@@ -1,4 +1,4 @@
-"""The program's side of a warm restart: it gets a keeper, parks, and finds itself in a new generation."""
+"""The program's side of a warm restart: it gets a rank proxy, parks, and finds itself in a new generation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ _GENERATORS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] 
 
 
 class Process:
-    """`moved(restarted)` is called when the program goes on under another pid, `parked` once `facts` are final."""
+    """Forks the program from its rank proxy and parks its template, each at most once.
+
+    `moved(restarted)` is called when the program goes on under another pid, `parked` once `facts` are final.
+    """
 
     def __init__(self, moved: Callable[[bool], None], parked: Callable[[], object]) -> None:
         self.effects = Effects(self._get_keeper, self._park)

@@ -57,7 +57,7 @@ class _GroupSignalProbe:
 
 
 class RankProxy:
-    """Runs with all signals blocked. `requests` and `replies` lead to the template."""
+    """Relays a rank's signals and exit, with all signals blocked. `requests` and `replies` lead to the template."""
 
     def __init__(self, rank: int, requests: int, replies: int, agent: int) -> None:
         self._rank, self._requests, self._replies, self._agent = rank, requests, replies, agent
@@ -144,7 +144,7 @@ class RankProxy:
         return {}
 
     def _exit(self, code: int) -> NoReturn:
-        """As the rank did. The kernel ends the witness and the template."""
+        """As the rank did. The kernel ends the signal probe and the template."""
         for path in (warm_protocol.order_path, warm_protocol.reply_path):
             with contextlib.suppress(OSError):
                 os.unlink(path(FOLDER, os.getpid()))

@@ -1,4 +1,4 @@
-"""The parked copy of a rank. It answers the keeper's two requests: whether it is still current, and a new rank."""
+"""The parked copy of a rank. It answers the rank proxy's two requests: whether it is current, and a new rank."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def park(keeper: int, requests: int, replies: int, effects: Effects, since: floa
             undo()
             for descriptor, position in positions.items():  # the earlier rank has moved them
                 os.lseek(descriptor, position, os.SEEK_SET)
-        except BaseException:  # the keeper notices
+        except BaseException:  # the rank proxy notices
             forking.exit_now(1)
     return True
 

@@ -121,5 +121,5 @@ def _loaded(observer: Observer, accelerator: Any, folder: Any) -> None:
         folder = os.path.join(parent, max(os.listdir(parent), key=lambda name: (len(name), name)))
     path = os.path.abspath(os.path.expanduser(folder))
     save = observer.loaded(ACCELERATE, program_saves.whole(path), _engine_step(accelerator))
-    run = type(accelerator).save_state  # inside `_observed.save`, its wrapper does nothing
+    run = type(accelerator).save_state  # inside `program_saves.save`, its wrapper does nothing
     repeater.resumed(save, _describe(weakref.ref(accelerator), path, run, True))

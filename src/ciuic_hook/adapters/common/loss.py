@@ -50,7 +50,7 @@ def note(loss: Any, reported: bool = False) -> None:
 
 
 class _Jumps:
-    """Of one training. Never waits for a device."""
+    """Detects loss jumps in one training and protects the last checkpoint before one. Never waits for a device."""
 
     def __init__(self, job: RunContext, training: str) -> None:
         self._job, self._training, self._reads = job, training, Readback()

@@ -81,7 +81,7 @@ def _fitness(path: str, weights_only: bool) -> int:
 
 
 class Save:
-    """One checkpoint, on rank 0. The program may still add files or rename it, until its next step."""
+    """Tracks one checkpoint on rank 0. The program may still add files or rename it, until its next step."""
 
     def __init__(self, job: RunContext | None, call: Call, path: str, key: str) -> None:
         self.call, self.path, self._job, self._key = call, path, job, key
@@ -164,11 +164,11 @@ class Save:
 
 
 class Observer:
-    """One for each job. `last`: the program's newest save, and rank 0's view of it."""
+    """Tracks the program's own saves and loads, one instance per `RunContext`. Only rank 0 holds a `Save`."""
 
     def __init__(self, job: RunContext) -> None:
         self._job, self._records = job, not job.settings.pattern  # the user's pattern says what counts
-        self.last: tuple[Call, Save | None] | None = None
+        self.last: tuple[Call, Save | None] | None = None  # the newest save, and rank 0's view of it
         self._open: list[Save] = []
         self._calls: Counter[str] = Counter()
         self._loaded: set[str] = set()

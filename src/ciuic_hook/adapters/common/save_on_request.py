@@ -54,7 +54,7 @@ def _obstacle(save: Save) -> str:
 
 
 class Repeater:
-    """Rank 0 judges the first save that has a name for other steps, once the program has gone on."""
+    """Repeats a save on request. Rank 0 judges only the first with a name for other steps, at a later step."""
 
     def __init__(self) -> None:
         self._call: Call | None = None

@@ -24,14 +24,14 @@ _LOGGED = ("megatron", "verl", "torchtitan")  # their log lines have the loss of
 
 
 class Steps:
-    """`start`: the step at which this process began, None if it is unknown. `framework`: once set, steps are progress.
+    """Counts the steps of a plain loop. They count as progress only once `framework` is set.
 
     Until then they go only into the rank's record, on which no time limit or verdict rests.
     """
 
     def __init__(self) -> None:
         self.framework = ""
-        self.start: int | None = None
+        self.start: int | None = None  # the step at which this process began; None if unknown
         self.count = 0
         self.loaded = self.trained = False
         self.fresh = False  # the run has saved nothing that a restart could have loaded

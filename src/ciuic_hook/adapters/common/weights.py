@@ -12,7 +12,7 @@ SUPPLEMENT = "ciuic-weights.pt"  # the file or key for what the framework's chec
 
 
 class TrainedWeights:
-    """A parameter has its name in the model, or else its position in an optimizer. Sharded ones are left out."""
+    """The unsharded parameters that a training changes, by name in the model or else position in an optimizer."""
 
     def __init__(self, model: Any, optimizers: Callable[[], Iterable[Any]]) -> None:
         self._model, self._optimizers = model, optimizers

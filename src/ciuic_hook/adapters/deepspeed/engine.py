@@ -1,4 +1,4 @@
-"""The DeepSpeed engine: the NaN watch, and progress and checkpoints of a program that drives it itself."""
+"""The DeepSpeed engine: the NaN monitor, and progress and checkpoints of a program that drives it itself."""
 
 from __future__ import annotations
 

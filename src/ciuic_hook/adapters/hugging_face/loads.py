@@ -31,7 +31,7 @@ def _has_any(checkpoint: str, *prefixes: str) -> bool:
 
 
 class Loads:
-    """For the checkpoint that ciuic has chosen. `shards` stand in for those of SHARD_LOADS that get its `path`."""
+    """Adapts Trainer's load to ciuic's checkpoint. `shards` replace those of SHARD_LOADS that get its `path`."""
 
     def __init__(
         self,

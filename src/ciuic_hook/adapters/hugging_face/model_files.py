@@ -28,7 +28,7 @@ _EMPTY = Safetensors({}, {"format": "pt"})
 
 
 class ModelFiles:
-    """For rank 0. The library's own save runs once, for the configuration and an adapter's names; it may fail."""
+    """Collects rank 0's model files. The library's save runs once, for configs and adapter names, and may fail."""
 
     def __init__(self, trainer: Any, weights: TrainedWeights, folder: str) -> None:
         self._trainer, self._weights, self._folder = trainer, weights, folder

@@ -17,7 +17,7 @@ from ciuic_hook.shared.training.global_generators import random_state, set_rando
 
 
 class Prefetch:
-    """For a loader without workers. Trainer takes a step's batches between `begin` and `end`."""
+    """Replays a prefetched batch's random state. Sees only fetches between `begin` and `end`, without workers."""
 
     active: Prefetch | None = None
 

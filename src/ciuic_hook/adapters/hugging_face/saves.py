@@ -68,8 +68,9 @@ class _Save:
 
 
 class Saves:
-    """Every rank makes the same calls. Without `usable`, Trainer could not resume from them.
+    """Tracks a Trainer's saves, at most one at a time. Every rank makes the same calls.
 
+    Without `usable`, Trainer could not resume from them.
     `automatic`: a resume is ciuic's, and makes what was left of the call that saved.
     """
 

@@ -12,6 +12,8 @@ from ciuic_hook.shared.snapshots.capture import nothing, replaced
 
 
 class Skips:
+    """Skips a Trainer's steps. Clipping and updates are disabled only from a skipped pass until `end_step`."""
+
     def __init__(self, trainer: Any, batches: Batches) -> None:
         self._trainer, self._batches = trainer, batches
         self._step: contextlib.ExitStack | None = None

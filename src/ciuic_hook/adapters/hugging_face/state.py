@@ -48,7 +48,7 @@ _LOADS = ("_load_from_checkpoint", *(name.replace("save", "load") for name in _S
 
 
 class TrainerStateAdapter(StateAdapter):
-    """`save`: the program's newest, which shows what else the program saves."""
+    """Reads and restores a Trainer's state. `save`: the program's newest, which shows what else it saves."""
 
     def __init__(self, trainer: Any, save: LedgerEntry | None, rank: int) -> None:
         self.first = rank == 0

@@ -221,7 +221,7 @@ def _end_training(args: Any, control: Any) -> None:
 
 
 class TrainerSession:
-    """One training, from the outermost `train` on. `entered`: it has reached Trainer's own."""
+    """Resumes and saves one training, from the outermost `train` on. `running` undoes its patches on exit."""
 
     def __init__(self, job: RunContext, trainer: Any, argument: object) -> None:
         args = trainer.args
@@ -242,7 +242,7 @@ class TrainerSession:
         self._decision = decision = choose(
             job, ranks, start, requested, lambda: of_trainer(trainer, self._folder)
         )
-        self.entered = False
+        self.entered = False  # the call has reached Trainer's own `train`
         self._program = TrainerStateAdapter(trainer, decision.own_save, ranks.rank)
         self._training = training = ResumeCoordinator(job, ranks, decision, self._program)
         self._snapshots, self.checker, self.workers = (

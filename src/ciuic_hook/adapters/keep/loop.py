@@ -39,7 +39,7 @@ _KEPT = 2
 
 
 class Loop:
-    """Loads on creation. A checkpoint that cannot be written or loaded raises, as the program's own would."""
+    """Drives a `keep` loop, and loads on creation. A failed save or load raises, as the program's own would."""
 
     def __init__(self, job: RunContext, objects: Mapping[str, Any], folder: str, save_steps: int) -> None:
         dist = import_module("torch").distributed

@@ -32,7 +32,7 @@ _PHASES = "steps()"  # no object can have this name
 
 
 class LoopStateAdapter(StateAdapter):
-    """A checkpoint is a folder with files for each rank, and for what DDP keeps equal on all."""
+    """Saves and loads the objects given to `keep`: files for each rank, and for what DDP keeps equal on all."""
 
     def __init__(self, objects: Mapping[str, Any], folder: str, rank: int) -> None:
         torch = sys.modules["torch"]

@@ -75,7 +75,7 @@ class _Place(dict[str, Any]):
 
 
 class _Accelerator:
-    """Its count decides which pass of an accumulation updates the weights."""
+    """Saves an Accelerator's loss scaler and step count, which decides when an accumulation updates the weights."""
 
     def __init__(self, accelerator: Any) -> None:
         self._own = accelerator

@@ -39,7 +39,7 @@ def add_supplement(checkpoint: dict[str, Any], weights: TrainedWeights) -> None:
 
 
 class LightningStateAdapter(StateAdapter):
-    """One call of `fit`."""
+    """Reads and restores the state of one call of `fit`."""
 
     trains = False
 

@@ -1,4 +1,4 @@
-"""Any torch program: activity, the NaN watch, and the guard against overwriting a checkpoint."""
+"""Any torch program: activity, the NaN monitor, and the guard against overwriting a checkpoint."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def _after_optimizer_step(optimizer: Any, *_: object) -> None:
 
 
 def _begin_count(optimizer: Any) -> bool:
-    """The NaN watch numbers the update by the step on the page, so that advances after it."""
+    """The NaN monitor numbers the update by the step in the progress record, so that advances after it."""
     observer = program_saves.observer(DCP)
     if counts := observer is not None and steps.counts(optimizer):
         guarded(program_saves.FEATURE, observer.stepped, optimizer)

@@ -41,7 +41,7 @@ _MOST_DATASETS = 64
 
 
 class Phases:
-    """A step ends with an update by the first optimizer that has followed a backward pass."""
+    """Infers a step's phases. It ends with an update by the first optimizer that has followed a backward pass."""
 
     def __init__(self) -> None:
         self._leader: Callable[[], Any] = type(None)

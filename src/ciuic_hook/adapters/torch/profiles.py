@@ -26,7 +26,7 @@ _PATIENCE_S, _PATIENCE_STEPS = 60.0, 10  # without a step; a recording grows for
 
 
 class Profiler:
-    """Each rank decides alone, so ranks may record different steps."""
+    """Runs requested profiles, one at a time. Each rank decides alone, so ranks may record different steps."""
 
     def __init__(self) -> None:
         self.started: weakref.WeakSet[Any] = weakref.WeakSet()  # torch's profilers, also those that wait

@@ -59,7 +59,7 @@ def _is_supported(trainer: Any) -> bool:
 
 
 class TorchtitanSession:
-    """One training. torchtitan loads and saves with its own code; only the choice of the checkpoint is ours."""
+    """Resumes one torchtitan training. ciuic only chooses the checkpoint; torchtitan's own code loads and saves."""
 
     def __init__(self, job: RunContext, trainer: Any) -> None:
         self._job, self._trainer, self._engine = job, trainer, trainer.engine

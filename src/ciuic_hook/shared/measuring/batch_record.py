@@ -14,7 +14,7 @@ SUFFIX = ".batch"  # after the path of the rank's progress record
 
 
 class Record:
-    """One line of JSON. What follows it in the file is left over from a longer one."""
+    """A file with one line of JSON, rewritten in place. What follows that line is left over from a longer one."""
 
     def __init__(self, page: str, suffix: str = SUFFIX) -> None:
         self._file = -1

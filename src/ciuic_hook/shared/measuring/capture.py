@@ -20,10 +20,10 @@ _FEWEST = 3  # unprofiled steps to compare with
 
 
 class Capture:
-    """A step that warms up, then those that count. An error ends the recording and goes into `facts`.
+    """One profiler recording: a warm-up step, then those that count. An error ends it and goes into `facts`.
 
-    `facts`: the measured fields of `ciuic.formats.protocol.profile.RankProfile`, and `regions`: the final phase of each
-    region, which the trace names by the phase that it began with.
+    `facts`: the measured fields of `ciuic.formats.protocol.profile.RankProfile`, and `regions`: the final phase of
+    each region, which the trace names by the phase that it began with.
     """
 
     def __init__(self, steps: int) -> None:

@@ -27,7 +27,7 @@ _offered_by = 0
 
 
 def offer(page: str) -> None:
-    """Answer requests beside this progress page, in a thread that sleeps until one comes. Once per process."""
+    """Answer requests beside this progress record, in a thread that sleeps until one comes. Once per process."""
     global _offered_by  # noqa: PLW0603
     if _offered_by == os.getpid():
         return

@@ -16,7 +16,7 @@ _WARM_UP = 0.1  # what a value counts while the learning rate grows
 
 
 class LossLevel:
-    """`since`: the first step of a rise, or 0. `high`: its loss once it counts as a jump from `usual`, or 0."""
+    """Detects a lasting jump from `usual` to `high`, which is 0 until then. `since`: a rise's first step, or 0."""
 
     def __init__(self, since: int = 0, usual: float = 0.0, high: float = 0.0) -> None:
         self.since, self.usual, self.high = since, usual, high

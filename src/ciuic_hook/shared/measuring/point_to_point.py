@@ -20,7 +20,7 @@ _Channel = tuple[str, str, int, int, int]  # call, group, tag, sender, receiver
 
 
 class _Counts:
-    """`complete`: only the main thread has made calls, and all are counted. Otherwise nothing can be proved."""
+    """Counts sends and receives. They prove nothing unless `complete`: all counted, and all by the main thread."""
 
     def __init__(self) -> None:
         self.made: dict[_Channel, int] = {}

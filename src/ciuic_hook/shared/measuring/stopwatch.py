@@ -49,9 +49,10 @@ class Span:
 
 
 class Stopwatch:
-    """Of the thread that trains. `marks` is None in a step that is not timed.
+    """Times the phases of the thread that trains, which is always in exactly one `span`.
 
-    `listener` hears each span but waiting, while a profile is made. `facts` are written with the totals.
+    `marks` is None in a step that is not timed. `facts` are written with the totals.
+    `listener` hears each span but waiting, while a profile is made.
     """
 
     def __init__(self) -> None:

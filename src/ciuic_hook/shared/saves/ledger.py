@@ -98,9 +98,9 @@ class LedgerEntry:
     rewritten: bool = False  # SAVED: the program has reused a name, so its numbers do not order its saves
     launch: str = ""  # STARTED: tells apart the restarts that torchrun makes by itself
     source: dict[str, Any] = field(default_factory=dict)  # STARTED: its `tier`, and why no newer snapshot
-    access: dict[str, list[int]] = field(default_factory=dict)  # SAVED: see `_access.access_of`
+    access: dict[str, list[int]] = field(default_factory=dict)  # SAVED: see `access.access_of`
     again: bool = False  # STARTED: its checkpoints of an earlier start were released
-    identity: dict[str, Any] = field(default_factory=dict)  # STARTED: see `_recognition.Identity`
+    identity: dict[str, Any] = field(default_factory=dict)  # STARTED: see `resume.recognition.Identity`
 
     @cached_property
     def name(self) -> str:

@@ -32,7 +32,7 @@ def ended(entries: list[LedgerEntry]) -> list[LedgerEntry]:
 
 
 class Releaser:
-    """`report` records a release. That comes first, so that no entry names a copy that is gone."""
+    """Removes the copies of ended trainings. It calls `report` first, so no entry names a copy that is gone."""
 
     def __init__(self, protection: Protection, report: Callable[[LedgerEntry], None]) -> None:
         self._protection, self._report = protection, report
@@ -123,7 +123,7 @@ class _Thread(threading.local):
 
 
 class ProcessReleaser:
-    """The hook's part: it releases at each start and save, since trials may be faster than the agent's poll."""
+    """Runs a `Releaser` under a lock at each start and save, since trials may be faster than the agent's poll."""
 
     def __init__(self, protection: Protection, report: Callable[[LedgerEntry], None]) -> None:
         self._releaser, self._report = Releaser(protection, report), report

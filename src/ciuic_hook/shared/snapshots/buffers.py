@@ -17,7 +17,7 @@ _POLL_S = 0.2
 
 
 class Buffers:
-    """For each snapshot: `describe`, `prepare`, then `fill` or `skip`, and `finish` once the copies are through."""
+    """A rank's memory files. Per snapshot: `describe`, `prepare`, `fill` or `skip`, the copies, then `finish`."""
 
     def __init__(self, device: Device, waiting: Callable[[], None]) -> None:
         self.images: dict[str, Image] = {}

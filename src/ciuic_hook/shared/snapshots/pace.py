@@ -51,9 +51,10 @@ class Cost:
 
 
 class Pace:
-    """Counts the steps since the last snapshot or save. `fixed`: the interval in steps, 0 to adapt it.
+    """Decides when a snapshot is due, from the steps since the last snapshot or save.
 
-    `trained_s` and `faults`: of the run's earlier starts. `ahead`: it is asked before `stepped` has counted the step.
+    `fixed`: the interval in steps, 0 to adapt it. `trained_s` and `faults`: of the run's earlier starts.
+    `ahead`: it is asked before `stepped` has counted the step.
     """
 
     def __init__(self, fixed: int, trained_s: float = 0.0, faults: int = 0, *, ahead: bool = False) -> None:

@@ -27,7 +27,7 @@ _BLOCK = 509  # words for each sum: too few for a change of all their exponents 
 
 
 class Transfer:
-    """One set of copies at a time. Until `wait` or `wait_for_sources` returns, the sources must not change.
+    """Copies tensors, one set at a time. The sources must not change until `wait` or `wait_for_sources` returns.
 
     `blocking`: one has changed all the same, so all later copies precede the next pass.
     `gpu_s`, `cpu_s`: for how long the last set has occupied a GPU's own stream, and another core.

@@ -15,7 +15,7 @@ MAY_DIVERGE = "trials-may-diverge"  # a file in the mailbox: NaN ends a process 
 
 
 class Trials:
-    """Numbers them from 0. Optimizers belong to one trial if they train the same parameters, or take turns.
+    """Numbers the trials from 0. Optimizers belong to one trial if they train the same parameters, or take turns.
 
     A parameter is known by its storage: `Module.to` may refuse a tensor that has a weak reference.
     """

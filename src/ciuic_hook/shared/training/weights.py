@@ -14,7 +14,7 @@ _paddings: dict[int, int] = {}  # by the id of a parameter
 
 
 class Weights:
-    """Holds no reference to its owner, which the program must be able to free.
+    """Checks one optimizer's or engine's weights. Holds no reference to that owner, so the program can free it.
 
     A model may hold infinity as a mask, or NaN in a parameter that it never uses. What the first check finds of that
     kind is tolerated from then on.

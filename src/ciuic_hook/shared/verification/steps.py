@@ -24,7 +24,7 @@ _Pass = list[list[Any]]  # of a step, one of those, and its values
 
 
 class Steps:
-    """One rank's. Step N follows the save of step N - 1; of several values for a step, the first counts."""
+    """Records and compares a rank's steps. Step N follows the save of N - 1; a step's first value counts."""
 
     def __init__(self, differs: Callable[[int, tuple[str, ...], _Pass], object], *, precise: bool) -> None:
         """`differs` is called at most once. `precise`: the training computes in 32 bits on a CPU."""
