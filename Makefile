@@ -112,8 +112,8 @@ fix: $(DEV) ## apply ruff's fixes and format the code
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-bench: $(DEV) ## compare recovery time with torchrun; updates docs/benchmarks.md
-	@$(BIN)/python -P benchmarks/recovery.py
+bench: $(DEV) ## compare the time lost to a fault with torchrun; updates docs/benchmarks.md
+	@$(BIN)/python -P benchmarks/lost_time.py
 
 bench-mirror: $(DEV) ## compare checkpoint replication with the AWS CLI (5 minutes)
 	@$(BIN)/python -P benchmarks/mirror.py

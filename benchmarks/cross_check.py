@@ -36,7 +36,7 @@ def measure(stage: int, steps: int, folder: Path) -> str:
         "--rdzv-backend=c10d",
         "--rdzv-endpoint=127.0.0.1:0",
     ]
-    trainer = ["--local-addr=127.0.0.1", "-m", "--", "trainer", "--config=recipe.toml", "--run-dir=run"]
+    trainer = ["--local-addr=127.0.0.1", "-m", "--", "ciuic.trainer", "--config=recipe.toml", "--run-dir=run"]
     done = subprocess.run(
         [sys.executable, "-P", "-m", *launcher, *trainer],
         cwd=folder,

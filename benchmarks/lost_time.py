@@ -1,11 +1,11 @@
-"""Time from a fault until the step reached before it is passed again, and the steps repeated: ciuic beside ft_launcher.
+"""Time from a fault until the step reached before it is passed again, and the steps repeated: ciuic and its peers.
 
     python -P benchmarks/lost_time.py --nvrx VENV   # VENV has nvidia-resiliency-ext; rewrites the table in docs/benchmarks.md
     python -P benchmarks/lost_time.py --tries 2 --only killed --no-write
 
-Both train configs/tiny-local.toml as it is shipped, with a disk checkpoint every 100 steps. The interval after the first
+All train configs/tiny-local.toml as it is shipped, with a disk checkpoint every 100 steps. The interval after the first
 checkpoint is divided into as many equal parts as there are tries, and one fault falls at a random moment in each, so
-that a few tries represent the whole interval. Both launchers get the same moments, timed through the metrics files.
+that a few tries represent the whole interval. All launchers get the same moments, timed through the metrics files.
 """
 
 import argparse
@@ -64,21 +64,32 @@ def moments(tries: int, seed: int) -> list[float]:
 
 
 def cases(nvrx: Path | None, when: tuple[float, ...]) -> list[Case]:
-    each_step = (*SETTINGS, "checkpoint.memory_interval_steps=1")
+    def ours(fault: str, *settings: str, name: str = "ciuic", when: tuple[float, ...] = when) -> Case:
+        start = partial(
+            runs.supervised, settings=(*SETTINGS, "checkpoint.memory_interval_steps=1", *settings)
+        )
+        return Case(fault=fault, launcher=name, start=start, when=when)
+
+    def peer(fault: str, name: str, command: list[str]) -> Case:
+        return Case(
+            fault=fault, launcher=name, start=partial(runs.under_peer, command, settings=SETTINGS), when=when
+        )
+
     found = [
-        Case(fault=KILLED, launcher="ciuic", start=partial(runs.supervised, settings=each_step), when=when)
+        ours(KILLED),
+        ours(KILLED, "supervisor.in_place_limit=0", name="ciuic, in a new job"),
+        peer(KILLED, "torchrun", runs.torchrun(len(when))),
+        ours(FROZEN),
     ]
     if nvrx is not None:
         name = f"ft_launcher {runs.version(nvrx, 'nvidia-resiliency-ext')}"
-        peer = partial(runs.under_peer, runs.ft_launcher(nvrx, len(when)), settings=SETTINGS)
-        found.append(Case(fault=KILLED, launcher=name, start=peer, when=when))
+        found += [peer(fault, name, runs.ft_launcher(nvrx, len(when))) for fault in (KILLED, FROZEN)]
     # No peer needs a disk checkpoint here, so these faults come early, a few steps apart.
     early = tuple(4 * number + moment % 1 for number, moment in enumerate(when, start=1))
-    nodes = ("job.nodes=2", "job.ranks_per_node=1", f"job.spare_nodes={len(when)}")
-    for fault, shape in ((KILLED, ()), (FROZEN, ()), (LOST, nodes)):
-        start = partial(runs.supervised, settings=(*each_step, *shape))
-        found.append(Case(fault=fault, launcher="ciuic, a snapshot each step", start=start, when=early))
-    return found
+    found.append(
+        ours(LOST, "job.nodes=2", "job.ranks_per_node=1", f"job.spare_nodes={len(when)}", when=early)
+    )
+    return sorted(found, key=lambda case: (KILLED, FROZEN, LOST).index(case.fault))
 
 
 def aim(launched: Launched, fault: str) -> Callable[[], None]:
@@ -111,15 +122,25 @@ def one_fault(launched: Launched, fault: str, moment: float) -> Loss:
 
 
 def measure(case: Case, path: Path) -> list[Loss]:
+    """Fewer than the case has faults, if a peer has not recovered from one."""
     found = []
     with case.start(path) as launched:
         for moment in case.when:
-            found.append(one_fault(launched, case.fault, moment))
+            try:
+                found.append(one_fault(launched, case.fault, moment))
+            except SystemExit:
+                if case.launcher.startswith("ciuic"):
+                    raise
+                break
             print(f"  {case.fault}, {case.launcher}, after step {int(moment)}: {found[-1]}", flush=True)
     return found
 
 
 def row(case: Case, losses: list[Loss], peer: list[Loss] | None) -> str:
+    if len(losses) < len(case.when):
+        return (
+            f"| {case.fault} | {case.launcher} | – | – | fault {len(losses) + 1} ended the run | – | – | – |"
+        )
     totals, repeated = [loss.total_s for loss in losses], [loss.repeated for loss in losses]
     ratio = f"{mean(totals) / mean(loss.total_s for loss in peer):.3f}" if peer else "–"
     return (
@@ -130,7 +151,7 @@ def row(case: Case, losses: list[Loss], peer: list[Loss] | None) -> str:
 
 
 def table(found: dict[Case, list[Loss]], when: list[float], command: str) -> str:
-    peers = {case.when: losses for case, losses in found.items() if case.launcher.startswith("ft_")}
+    peers = {case.fault: losses for case, losses in found.items() if case.launcher.startswith("ft_")}
     steps = ", ".join(str(int(moment)) for moment in when)
     return "\n".join(
         [
@@ -141,7 +162,7 @@ def table(found: dict[Case, list[Loss]], when: list[float], command: str) -> str
             "",
             "| fault | launcher | step | steps repeated | restart | replay | time lost | ratio to ft_launcher |",
             "|---|---|---|---|---|---|---|---|",
-            *(row(case, losses, peers.get(case.when)) for case, losses in found.items()),
+            *(row(case, losses, peers.get(case.fault)) for case, losses in found.items()),
         ]
     )
 

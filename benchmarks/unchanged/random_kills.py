@@ -89,8 +89,12 @@ def role(name: str, words: list[str]) -> str:
     if name in HELPERS:
         return name.removeprefix("ciuic-")
     if "-m" in words:
-        module = words[words.index("-m") + 1]
-        return {SERVER: "snapshot server", "ciuic.agent": "agent"}.get(module, module)
+        module = words[words.index("-m") + 1 + ("ciuic.entry" in words)]
+        return {
+            SERVER: "snapshot server",
+            "ciuic.agent": "agent",
+            "ciuic.agent.workers.fork_server": "fork server",
+        }.get(module, module)
     if TORCHRUN[0] in words:
         return "launcher"
     return "rank" if str(SCRIPT) in words else name
