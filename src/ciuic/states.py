@@ -27,7 +27,7 @@ class RunState(StrEnum):
 
 
 class VerdictKind(StrEnum):
-    """What one look at a run means."""
+    """What one observation of a run means."""
 
     HEALTHY = "healthy"
     PENDING = "pending"
@@ -130,7 +130,7 @@ class ControlPhase(StrEnum):
 
 
 class AgentPhase(StrEnum):
-    """What a node agent says of itself in its beat."""
+    """What a node agent says of itself in its heartbeat."""
 
     STARTING = "starting"
     READY = "ready"

@@ -26,7 +26,7 @@ def report(**fields: object) -> None:
 
 
 class Child:
-    """`ended` once it has closed its output. Its exit code is nobody's to know: the agent reaps all its children."""
+    """A helper process with non-blocking pipes. `ended`: its output has closed; the agent reaps its exit code."""
 
     def __init__(
         self,

@@ -24,7 +24,7 @@ TERMINATED = 143  # 128 + SIGTERM, as a shell would say
 class Stage(StrEnum):
     """Where an agent is in its generation."""
 
-    CLEARING = "clearing"  # workers of the last one are being ended, or the warm process is not ready
+    CLEARING = "clearing"  # workers of the last one are being ended, or the fork server is not ready
     READY = "ready"
     STARTED = "started"  # workers run, or have ended
 

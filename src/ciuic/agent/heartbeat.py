@@ -41,7 +41,7 @@ class Report:
 
 @dataclass(kw_only=True)
 class Reporter:
-    """Keeps what the next beat says; `changed` asks for one at once."""
+    """Builds and writes the heartbeat. Every write raises its sequence number. `changed` requests one at once."""
 
     path: Path
     period_s: float
@@ -80,14 +80,14 @@ class Reporter:
         self._take(replace(self.beat, notes=tuple(self._notes)))
 
     def health(self, name: str, facts: Mapping[str, object], *, urgent: bool = True) -> None:
-        """The newest figures of one part of the node. Unless `urgent`, they wait for the next beat."""
+        """The newest figures of one part of the node. Unless `urgent`, they wait for the next heartbeat."""
         beat = replace(self.beat, health={**self.beat.health, name: dict(facts)})
         if urgent:
             self._take(beat)
         self.beat = beat
 
     def gpu_faults(self, faults: tuple[GpuFault, ...]) -> None:
-        """The faults so far. A new one asks for a beat at once; a greater age does not."""
+        """The faults so far. A new one asks for a heartbeat at once; a greater age does not."""
         self.changed = self.changed or len(faults) != len(self.beat.gpu_faults)
         if faults:
             self.beat = replace(self.beat, gpu_faults=faults)
@@ -97,7 +97,7 @@ class Reporter:
         self._take(replace(self.beat, orders_done=done))
 
     def wait_s(self, now: float) -> float:
-        """Seconds until the next beat is due."""
+        """Seconds until the next heartbeat is due."""
         return self._written_at + (_LEAST_S if self.changed else self.period_s) - now
 
     def send(self, report: Report, usual: Mapping[str, float], now: float) -> None:
@@ -115,7 +115,7 @@ class Reporter:
         self.write(report.workers, usual, now)
 
     def write(self, workers: tuple[WorkerHeartbeat, ...], usual: Mapping[str, float], now: float) -> None:
-        """Write the beat, due or not. A file system that refuses it must not end the training: it is tried again."""
+        """Write the heartbeat, due or not. A failed write must not end the training: it is tried again."""
         if self._milestones.generation != self.beat.generation:
             self._milestones = Milestones(generation=self.beat.generation)
         health = {name: facts for name, facts in self.beat.health.items() if name != TIMES}
@@ -140,7 +140,7 @@ class Reporter:
             self.beat = replace(self.beat, notes=tuple(self._notes))
 
     def _repeat_while_blocked(self) -> None:
-        """Repeat the last beat while the agent's loop is blocked, for a limited time. Runs in a daemon thread.
+        """Repeat the last heartbeat while the agent's loop is blocked, for a limited time. Runs in a daemon thread.
 
         On NFS 4, a node that has lost power may hold a directory's delegation, which no program can decline. Whoever
         changes that directory waits until the lease has expired, and must not be taken for lost meanwhile.

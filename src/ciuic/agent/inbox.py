@@ -41,7 +41,7 @@ class _PollSchedule:
 class Inbox:
     """Polls the files through which the supervisor and other agents reach this one.
 
-    A file that cannot be read keeps its last value.
+    `control` never goes back to an earlier generation. A file that cannot be read keeps its last value.
     """
 
     def __init__(

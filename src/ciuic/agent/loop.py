@@ -1,4 +1,4 @@
-"""The agent's main loop: poll, decide, act, report. The rules are in `decide`, the state is in `_runtime`."""
+"""The agent's main loop: poll, decide, act, report. The rules are in `decide`, the state is in `runtime`."""
 
 import time
 

@@ -12,7 +12,7 @@ _MARKERS_S = 10.0
 
 
 class PeerView:
-    """`beats`: by node, this one included. `unpublished`: the summary lacks this node's newest facts."""
+    """All nodes' heartbeats (`beats`), this one's too. `unpublished`: the summary lacks our newest facts."""
 
     def __init__(self, place: AttemptDir, attempt: int, agents: int) -> None:
         self.beats: dict[str, Heartbeat] = {}

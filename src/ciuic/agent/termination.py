@@ -24,7 +24,7 @@ _CANCEL_S = 1.0
 
 
 class Termination:
-    """`at`: when the job's SIGTERM became known here. `final`: the job ends now, without a grace time."""
+    """The job's SIGTERM. `at`: when it became known here; `final`: no grace time follows. Neither is ever reset."""
 
     def __init__(self, place: AttemptDir, me: Identity) -> None:
         self.at: float | None = None

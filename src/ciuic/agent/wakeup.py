@@ -10,7 +10,7 @@ _END = (signal.SIGTERM, signal.SIGINT)
 
 
 class Wake:
-    """`save`: Slurm's signal before the time limit has come; `terminated`: this agent was told to end."""
+    """An interruptible sleep, and signal flags that stay set: `save` (the time limit is near), `terminated`."""
 
     def __init__(self) -> None:
         self.save = self.terminated = self.interrupted = False

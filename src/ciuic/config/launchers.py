@@ -138,6 +138,8 @@ def _is_program(word: str) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class _Search:
+    """A search for launchers in a command and its scripts. It reads each file at most once."""
+
     directory: Path | None  # None: a run directory, which holds no scripts
     script: str = ""
     depth: int = 0

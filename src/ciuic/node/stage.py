@@ -90,7 +90,7 @@ Order = Callable[[dict[str, Any]], Sequence[Shard]]
 
 @dataclass(kw_only=True)
 class Stager:
-    """One data set, one disk. `cap` in bytes, 0 none; `told` hears of each shard that arrives."""
+    """Copies one data set to one disk, under the disk's lock. `cap`: bytes, or 0. `told`: called per shard."""
 
     source: Source
     stage: Path

@@ -49,7 +49,7 @@ def open_source(path: str, service: Service, environment: Mapping[str, str]) -> 
 
 
 class FolderSource:
-    """A directory."""
+    """A data set in a directory. It keeps at most `_OPEN` files open, the most recently used."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.where = path, str(path)
@@ -91,7 +91,7 @@ class FolderSource:
 
 
 class BucketSource:
-    """Objects below a prefix. The client is made when it is first needed: not before a fork, and not to fail early."""
+    """A data set in object storage. The client is made on first use: not before a fork, and not to fail early."""
 
     def __init__(self, bucket: str, prefix: str, service: Service, environment: Mapping[str, str]) -> None:
         self._name, self._base = bucket, f"{prefix}/" if prefix else ""

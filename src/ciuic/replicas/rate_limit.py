@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 
 class Pace:
-    """Pieces go out whole; each waits until those before it would be through at the limit. 0: no limit."""
+    """A thread-safe rate limiter (0: none). A piece waits until all earlier ones would be through at the limit."""
 
     def __init__(
         self, bytes_a_second: float, *, clock: Callable[[], float], wait: Callable[[float], object]

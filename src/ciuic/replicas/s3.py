@@ -53,7 +53,7 @@ def key_of(piece: Piece) -> str:
 
 
 class S3Store:
-    """The copies of one run below `s3://bucket/prefix/run_id/`."""
+    """The replicas of one run below `s3://bucket/prefix/run_id/`. Each object is written in one request."""
 
     workers = 4
 

@@ -64,7 +64,7 @@ def prepare_resume(run: RunDir, config: RunConfig, attempt: int, generation: int
 
 
 class CheckpointRelay:
-    """Relays the hook's reports. On a generation's first node, a thread also scans, copies and restores."""
+    """Relays the hook's reports. The first node also runs the `CheckpointProtector`, in one background thread."""
 
     def __init__(
         self,

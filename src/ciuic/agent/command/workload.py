@@ -53,7 +53,7 @@ from ciuic_hook.shared.sources import log_path
 
 
 class CustomScript(Workload):
-    """`job.command` instead of the built-in trainer."""
+    """The workload that runs `job.command`. Each generation gets a new `ScriptWatch` and `SaveRequest`."""
 
     def __init__(
         self,

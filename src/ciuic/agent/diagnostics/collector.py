@@ -47,7 +47,7 @@ _LOADERS = 16  # processes of one rank
 
 @dataclass(frozen=True, kw_only=True)
 class Subject:
-    """A worker to look at. `page`: path of its page, beside which it may have laid more."""
+    """A worker to examine. `page`: the path of its progress record, beside which it may have written more files."""
 
     rank: int
     pid: int

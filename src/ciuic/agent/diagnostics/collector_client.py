@@ -125,7 +125,7 @@ class EvidenceCollector:
         return now < self._hold_until
 
     def _start(self, subjects: tuple[Subject, ...], generation: int, now: float, order: Order | None) -> None:
-        """A deep look on an order, and a glance without one, after a crash."""
+        """A full collection on a command, and a short one without a command, after a crash."""
         directory = self._place.attempt.evidence(generation)
         if order is None:
             why, seconds = "a worker failed", GLANCE_S

@@ -51,9 +51,9 @@ _GPU = (
 
 @dataclass
 class Samples:
-    """The newest look at the devices; `number` counts the looks, `at` is its time since the epoch (0: none yet).
+    """The newest sample of the devices; `number` counts the samples, `at` is its time since the epoch (0: none yet).
 
-    `asked_at`: when the look that is under way began, by the monotonic clock; None while none is.
+    `asked_at`: when the sample that is under way began, by the monotonic clock; None while none is.
     """
 
     number: int = 0
@@ -63,7 +63,7 @@ class Samples:
 
 
 class NodeCollector(Collector):
-    """What a scrape gets: the last sample and the workers' pages as they are. Labels: node, and gpu or local_rank."""
+    """What a scrape gets: the last sample and the current progress records. Labels: node, and gpu or local_rank."""
 
     def __init__(self, samples: Samples, run: RunDir, attempt: int, node: str) -> None:
         self._samples, self._run, self._attempt, self._node = samples, run, attempt, node
@@ -102,7 +102,7 @@ class NodeCollector(Collector):
 
 
 def _pages(run: RunDir, attempt: int, node: str) -> Iterable[tuple[int, ProgressRecord]]:
-    """(local rank, page) of the workers that are there now. Each page is open until the next."""
+    """(local rank, progress record) of the current workers. Each record is open until the next."""
     for local_rank, path in pages_of(run, attempt, node):
         try:
             page = ProgressRecord(path)
@@ -149,7 +149,7 @@ def watch(samples: Samples, sampling: threading.Thread, say: Callable[[str], Non
 
 
 def hand_out(samples: Samples, run: RunDir, attempt: int, node: str) -> None:
-    """Each worker finds its own device's utilisation and share of memory in its page."""
+    """Each worker finds its own device's utilisation and share of memory in its progress record."""
     names = os.environ.get("CUDA_VISIBLE_DEVICES")
     ours = visible(samples.devices, names) if names else samples.devices
     for local_rank, page in _pages(run, attempt, node):

@@ -37,7 +37,7 @@ def ask_nccl(page: Path, rank: int) -> bool:
 
 
 def ask(page: Path, rank: int, *, seconds: float, nccl_asked: bool = False) -> dict[str, Any]:
-    """The recorder of the worker with this page. `nccl_asked`: `ask_nccl` has succeeded already.
+    """The recorder of the worker with this progress record. `nccl_asked`: `ask_nccl` has succeeded already.
 
     The program's own answer is preferred, because it includes Gloo. NCCL's thread also answers while the interpreter
     is stuck.

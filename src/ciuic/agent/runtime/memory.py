@@ -60,7 +60,7 @@ def growth(samples: list[Sample]) -> tuple[float, float] | None:
 
 
 class MemoryTrend:
-    """Samples only when a step has ended, which leaves out start-up, saves and evaluations. Snapshots do not count."""
+    """Forecasts memory use, without snapshots. Samples only after a step, not in start-up, saves or evaluations."""
 
     def __init__(self, config: RunConfig, heartbeat: Reporter, now: float) -> None:
         self._run, self._heartbeat = config.run, heartbeat

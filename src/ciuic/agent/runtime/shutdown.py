@@ -14,7 +14,7 @@ _RECHECK_S = 10.0
 
 
 class Shutdown:
-    """`expected`: this is a custom script whose run saves on SIGTERM and continues afterwards."""
+    """Detects a machine's shutdown, only if `expected`: a custom script saves on SIGTERM and continues later."""
 
     def __init__(self, run: RunDir, attempt: int, signals: Wake, *, local_script: bool) -> None:
         self.expected = local_script and os.access(run.path / SIGTERM_MARKER, os.F_OK)

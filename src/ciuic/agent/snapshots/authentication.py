@@ -11,7 +11,7 @@ _SIZE = 32  # of a nonce and an HMAC
 
 
 class SignedChannel(Channel):
-    """Each direction has its own key and counts its messages, so that none can be replayed or reflected."""
+    """A channel with HMACs. Each direction has its own key and counter, which prevents replay and reflection."""
 
     def __init__(self, connection: socket.socket, send_key: bytes, receive_key: bytes) -> None:
         super().__init__(connection)

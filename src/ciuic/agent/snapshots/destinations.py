@@ -101,7 +101,7 @@ class RunCheckpoint:
 
 
 class ProgramCheckpoint(RunCheckpoint):
-    """A custom script's. It is written under a hidden name, and renamed when it is complete."""
+    """A flush's destination for a custom script. It is written under a hidden name, and renamed when complete."""
 
     def __init__(self, run: RunDir, found: Manifest) -> None:
         super().__init__(run, found)

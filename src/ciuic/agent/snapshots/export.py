@@ -47,8 +47,9 @@ def _is_full(error: Exception) -> bool:
 
 
 class Export:
-    """`run` is the coordinator's side, `write` the request that it sends. `written_bytes`: by this node.
+    """Writes a snapshot to disk. The checkpoint is published only after all files have passed their checksums.
 
+    `run` is the coordinator's side, `write` the request that it sends. `written_bytes`: by this node.
     `awaited_room`: the folder and the bytes for which a flush waits, if it does.
     """
 

@@ -20,7 +20,7 @@ _ROUNDS = 3  # coordinators that may be lost, one after the other
 
 
 class Flush:
-    """The flushes of an attempt are numbered. Whoever creates the claim of a number coordinates that flush."""
+    """Takes part in an attempt's numbered flushes, one at a time. Whoever claims a number coordinates it."""
 
     def __init__(self, state: State, peers: Peers) -> None:
         self.export = Export(state, peers)

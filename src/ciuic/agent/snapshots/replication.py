@@ -18,7 +18,7 @@ _NO_FAULT = {"snapshot_server.outdated", "snapshot_server.frozen"}  # the peer r
 
 
 class Replication:
-    """After a failure nothing is sent until a probe in the background has found the peer ready again."""
+    """Replicates parts to a peer. After a failure nothing is sent until a background probe finds a peer ready."""
 
     def __init__(self, state: State, peers: Peers) -> None:
         self._state, self._peers = state, peers

@@ -38,7 +38,7 @@ _LISTEN_AGAIN_S = 5.0
 
 
 class Server:
-    """Connects the parts with the agent, the workers and the other servers."""
+    """The snapshot server's request dispatcher. It serves only workers of this user and the current generation."""
 
     def __init__(self, settings: Settings) -> None:
         self._state = state = State(settings)

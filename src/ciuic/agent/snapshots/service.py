@@ -92,9 +92,9 @@ def _listen(address: str) -> socket.socket:
 
 
 class SnapshotService:
-    """`variables` tell the trainer where the server is; a script's hook gets `script_socket` through its node's mailbox.
+    """Runs the snapshot server. Each flush is requested once; without a server it counts as done at once.
 
-    Without a server, flush orders are done at once.
+    `variables` tell the trainer where the server is. A script's hook gets `script_socket` through the mailbox.
     """
 
     def __init__(

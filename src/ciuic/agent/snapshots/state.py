@@ -40,9 +40,10 @@ class NoRoomError(SnapshotError):
 
 
 class State:
-    """`off`: why this generation, or this training of a script, takes no more snapshots.
+    """The state that the server's threads share. `plan` and `off` change only under its lock.
 
-    `notes`: messages for the node's log. Each is reported at once with the state, so an empty one asks for just that.
+    `off`: why this generation, or this training of a script, takes no more snapshots.
+    `notes`: messages for the node's log. Each is reported at once with the state; an empty one does only that.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -174,7 +175,7 @@ class State:
         self._relieve(read_limits(self.settings, held) if held else [], held, urgent=False)
 
     def _avert_oom(self) -> float:
-        """The same for the kernel's limits alone, which are quick to read. Returns when to look again, in seconds."""
+        """The same for the kernel's limits alone, which are quick to read. Returns the seconds to the next check."""
         held, limits = self.store.held_bytes, enforced_limits()
         self.near_limit = any(limit.left < limit.total * _NEAR_SHARE for limit in limits)
         if held >= LARGE:

@@ -68,7 +68,10 @@ def check_files(sizes: Mapping[str, int]) -> None:
 
 
 class Store:
-    """Safe for threads. `changes` counts the parts added. `freed`: why everything was given up, until the next part."""
+    """This node's snapshots, safe for threads. A buffer is not reused while it is busy or lent out.
+
+    `changes` counts the parts added. `freed`: why everything was given up, until the next part.
+    """
 
     def __init__(self) -> None:
         self.changes = 0

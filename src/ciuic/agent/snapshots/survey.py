@@ -12,7 +12,7 @@ from ciuic.formats.snapshots.wire import Fields
 
 
 class Survey:
-    """`results`: snapshot name → file → what its holder has answered to the check."""
+    """One search of the servers' inventories. `results`: snapshot name → file → its holder's reply to the check."""
 
     def __init__(self, peers: Peers, members: tuple[str, ...]) -> None:
         self.inventories: dict[str, Inventory] = {}

@@ -16,12 +16,12 @@ from ciuic.node.network.choose import Choice, choose
 from ciuic.node.network.links import Candidate, Tier
 from ciuic.node.sysfs import read_machine
 
-_PUBLISHED = 6  # a beat is small, and the best come first
+_PUBLISHED = 6  # a heartbeat is small, and the best come first
 _RIVALS = 3
 
 
 def facts(link: Link, sinks: Mapping[str, int]) -> dict[str, Any]:
-    """For the beat: what this node could take, and the ports (by address) at which it takes a probe's bytes."""
+    """For the heartbeat: this node's usable networks, and the ports (by address) at which it accepts probes."""
     if not link.usable:
         return {}
     return {
@@ -62,7 +62,7 @@ def _choice(published: Mapping[str, Any]) -> Choice:
 
 
 def agreement(published: Mapping[str, Mapping[str, Any]]) -> Agreement | None:
-    """What the members, by what each says in its beat, have in common; None where one of them says nothing."""
+    """What the members have in common, according to their heartbeats; None if one of them reports nothing."""
     if len(published) < 2 or not all(published.values()):
         return None
     return agree({name: _choice(its) for name, its in published.items()})

@@ -15,7 +15,7 @@ _PARTNERS = 2  # a single one could be the node whose own link is slow
 def probe(
     link: Link, networks: Sequence[Network], others: Mapping[str, Mapping[str, Any]]
 ) -> dict[Network, Measured]:
-    """What each network carries: the least to any partner. `others`: what the other members say in their beats."""
+    """What each network carries: the least to any partner. `others`: from the other members' heartbeats."""
     nothing = Measured(bits_per_s=0.0, problem=Message("agent.no_probe_server"))
     return {
         network: min(

@@ -49,7 +49,7 @@ class Outcome:
 
 
 class Comparison:
-    """`over` once nothing is to be waited for. `unfit`: why this node must not train; `bad`: which ones must not."""
+    """This node's part in the comparison, final once `over`. `bad`: nodes that must not train; `unfit`: why ours."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Comparison:
 
     @property
     def began(self) -> bool:
-        """Whether our part runs, or has run: for the beat, so that the caller knows who heard the call."""
+        """Whether our part runs, or has run: for the heartbeat, so that the caller knows who heard the call."""
         return self._child is not None or self._said is not None
 
     def call(self, nodes: Sequence[str], held: socket.socket, link: Link) -> None:

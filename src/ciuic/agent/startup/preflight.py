@@ -14,9 +14,10 @@ LIMIT_S = 90.0
 
 
 class Preflight:
-    """`over` once there is a result. `unfit`: why this node must not train, "" when nothing is known against it.
+    """Runs the preflight checks once, for at most `LIMIT_S`. `over` once there is a result.
 
-    `misconfigured`: the reason is a torch build that the node's driver cannot run. `environment` is the workers'.
+    `unfit`: why this node must not train, or "". `environment` is the workers'.
+    `misconfigured`: the reason is a torch build that the node's driver cannot run.
     """
 
     def __init__(

@@ -31,7 +31,7 @@ from ciuic_hook.shared.background import Background
 
 
 class Rendezvous:
-    """Agrees with the other nodes on a network, and reserves a port on it. `link` is the choice so far."""
+    """Agrees with the other nodes on a network, and holds at most one port on it. `link` is the choice so far."""
 
     def __init__(
         self,

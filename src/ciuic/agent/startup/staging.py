@@ -17,7 +17,7 @@ _AGAIN_S = 30.0
 
 
 class Staging:
-    """`health` is what the beat says of it, empty when nothing is to be staged."""
+    """Keeps one staging process running. `health`: its progress for the heartbeat, empty if nothing is staged."""
 
     def __init__(
         self, run: RunDir, config: RunConfig, environment: Mapping[str, str], tell: Callable[[str], None]

@@ -91,7 +91,7 @@ def together(parts: Sequence[Progress]) -> Progress:
 
 
 class _ProgressPrinter:
-    """A line at once for what is new in kind, now and then for what only grows."""
+    """Prints progress only when it has changed, and at most every `_TELL_S` unless `at_once`."""
 
     def __init__(self) -> None:
         self._said = Progress()

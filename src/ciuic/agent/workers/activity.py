@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from ciuic.agent.workers.work_signs import WorkSigns
 from ciuic.system.process_tree import io_of, read_process
 
-_SOME_BYTES = 64 * 1024  # between two looks; less is chatter
+_SOME_BYTES = 64 * 1024  # between two polls; less is chatter
 _TELLING_S = 0.5  # a shorter time says nothing about CPU use: the kernel counts in hundredths
 
 
@@ -26,7 +26,7 @@ class Activity:
 
 @dataclass(kw_only=True)
 class ActivityMeter:
-    """One process, looked at with every beat."""
+    """Measures one process's CPU use and I/O at each heartbeat, since its progress counter last changed."""
 
     _counter: int = -1
     _since: float = 0.0

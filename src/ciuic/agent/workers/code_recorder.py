@@ -19,7 +19,7 @@ _CHECK_S = 0.05  # most checks take less, and then cost no turn of the agent's l
 
 
 class CodeRecorder:
-    """`edited`: the files for which this node does not start. `tell` is called in the agent's own thread only."""
+    """Records and compares the run's code. `edited` files block the start. Only the agent's thread calls `tell`."""
 
     def __init__(self, run: RunDir, attempt: int, config: RunConfig, tell: Callable[[str], None]) -> None:
         self.edited: tuple[str, ...] = ()

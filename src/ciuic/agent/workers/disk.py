@@ -57,7 +57,7 @@ def forecast(plan: Plan, step: int, free: int) -> dict[str, object]:
 
 
 class DiskWatch:
-    """`facts`: the newest forecast whose kind the one before confirms. A rotation may free its space late."""
+    """Forecasts disk space. A rotation may free space late, so `facts` needs two forecasts of a kind in a row."""
 
     def __init__(self, run: RunDir, config: RunConfig) -> None:
         self.facts: dict[str, object] | None = None

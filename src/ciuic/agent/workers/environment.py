@@ -27,7 +27,7 @@ def base_environment(
     local: bool,
     stage: Path | None = None,
 ) -> dict[str, str]:
-    """What all workers of this node and the warm process have in common, read when they start or import.
+    """What all workers of this node and the fork server have in common, read when they start or import.
 
     The robot's key stays out: it is nobody's business below the supervisor.
     """
@@ -38,9 +38,9 @@ def base_environment(
         if name not in config.alerts.secrets and not name.startswith("SUBMITIT_")
     }
     defaults = {
-        "OMP_NUM_THREADS": "1",  # keeps the warm process safe to fork; workers on GPUs get more
+        "OMP_NUM_THREADS": "1",  # keeps the fork server safe to fork; workers on GPUs get more
         "OPENBLAS_NUM_THREADS": "1",  # numpy would leave threads behind, and a fork copies only one
-        "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # otherwise asking for CUDA initialises the driver in the warm process
+        "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # otherwise asking for CUDA initialises the driver in the fork server
         "TORCH_FR_BUFFER_SIZE": "256",  # entries of torch's flight recorder, whose dumps must stay small
         "TORCH_EXTENSIONS_DIR": str(operators_directory()),
     }
@@ -55,7 +55,7 @@ def base_environment(
         devices["DS_ACCELERATOR"] = "cpu"
     # A program of one's own imports what lies beside it, as everywhere else; ours must not.
     safe = job.environment.get("PYTHONSAFEPATH", "") if job.command else "1"
-    # Unbuffered from the warm process on: a fork's streams are made before its output is a pipe.
+    # Unbuffered from the fork server on: a fork's streams are made before its output is a pipe.
     streams = {"PYTHONSAFEPATH": safe, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
     if job.command:  # its output keeps its encoding, and the user's own choice of buffering holds
         streams, defaults["PYTHONUNBUFFERED"] = {"PYTHONSAFEPATH": safe}, "1"

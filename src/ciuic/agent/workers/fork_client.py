@@ -14,7 +14,7 @@ from ciuic.system.installation import module_command
 
 
 class ForkServerClient:
-    """One such process. `worker` numbers are the caller's."""
+    """Starts and controls one fork server. Once `lost`, it stays so. `worker` numbers are the caller's."""
 
     def __init__(self, environment: Mapping[str, str], module: str) -> None:
         self.socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -69,7 +69,7 @@ def preload(module: str) -> str:
 
 
 class ForkServer:
-    """The loop: orders in, exits out."""
+    """Forks workers on request and reports their exits, in one thread. Each worker leads its own process group."""
 
     def __init__(self, agent: socket.socket) -> None:
         self._agent = agent

@@ -24,7 +24,7 @@ class _File:
 
 
 class KeptFiles:
-    """A removal is told from the program's own by a file that nothing else removes."""
+    """Holds files open in order to restore them, only after the loss of a sentinel that nothing else removes."""
 
     def __init__(self, run: RunDir, attempt: int, node: str) -> None:
         self._directory, self._hook, self._prefix = (

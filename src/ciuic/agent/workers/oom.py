@@ -12,7 +12,7 @@ _RECENT_S = 3.0  # a death is heard of sooner than this
 
 @dataclass(kw_only=True)
 class MemoryWatch:
-    """The counter of this node, marked with every beat."""
+    """Counts this node's recent OOM kills, from a sample of the kernel's counter at each heartbeat."""
 
     source: Path = _VMSTAT
     _marks: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=64))

@@ -23,7 +23,7 @@ LONGEST_LINE = 64 * 1024
 KEPT_LINES = 20
 _LOOK_S = 5.0
 _SYNC_S = 2.0  # other hosts see only what is synced, and a lost node takes the rest along
-_AT_ONCE = 1024 * 1024  # of one worker per look, so that a loud one does not keep the loop
+_AT_ONCE = 1024 * 1024  # of one worker per poll, so that a loud one does not keep the loop
 _LOUD = 4096
 _UNWRITTEN_BYTES = 256 * 1024
 _REDRAW_S = 0.08
@@ -32,7 +32,7 @@ _CUT = " … (cut)"
 
 
 class LineSplitter:
-    """Bytes in, lines out. A carriage return overwrites, as on a terminal: of a progress bar its last state counts."""
+    """Splits bytes into lines. A carriage return overwrites, as on a terminal, so a bar's last state counts."""
 
     def __init__(self) -> None:
         self._rest = b""
@@ -102,7 +102,7 @@ class _UnfinishedLine:
 
 
 class NodeLog:
-    """attempts/N/logs/<node>.log: `<UTC> g0001 r3 | text`. Written once per turn of the loop.
+    """A node's log, attempts/N/logs/<node>.log: `<UTC> g0001 r3 | text`. Written once per loop iteration.
 
     A file that was moved away (rotation) is noticed within seconds, and a new one begun; what came until then is in the
     old one. `stdout` and `stderr` are for a redirected `--follow`. Without `stderr`, `stdout` takes both streams.

@@ -16,7 +16,7 @@ from ciuic_hook.shared.measuring.capture import SUFFIX
 
 
 class ScriptProfiles:
-    """One order at a time, until all nodes have written their summaries."""
+    """Serves profile requests one at a time, each until all its summaries exist or it times out."""
 
     def __init__(self, run: RunDir, config: RunConfig) -> None:
         self._run, self._config = run, config

@@ -23,7 +23,7 @@ def page_directory(run: RunDir, attempt: int, generation: int) -> Path:
 
 
 def pages_of(run: RunDir, attempt: int, node: str) -> list[tuple[int, Path]]:
-    """(local rank, page) of this node's workers in this attempt, of the newest generation that has any."""
+    """(local rank, progress record) of this node's workers in this attempt, of the newest generation that has any."""
     found: dict[int, Path] = {}
     for directory in sorted(run_directory(run).glob(f"{tag(attempt, 0)[:-4]}*")):
         for path in directory.glob(f"{node}-*"):
@@ -36,7 +36,7 @@ def pages_of(run: RunDir, attempt: int, node: str) -> list[tuple[int, Path]]:
 
 
 def make_page_directory(run: RunDir, attempt: int, generation: int) -> Path:
-    """The directory for this generation's pages, closed to other users.
+    """The directory for this generation's progress records, closed to other users.
 
     Raises:
         PermissionError: somebody else has put a directory of that name there.
@@ -71,7 +71,7 @@ def remove_hook(run: RunDir, attempt: int) -> None:
 
 
 def remove_pages(run: RunDir, node: str, *, but: Path | None = None) -> None:
-    """Remove this node's pages of all generations (other agents of a local run have theirs beside them)."""
+    """Remove this node's progress records of all generations, but not those of a local run's other agents."""
     for directory in run_directory(run).glob("a*-g*"):
         if directory == but:
             continue

@@ -26,7 +26,7 @@ def read_totals(page: Path) -> Totals | None:
 
 
 class RankTimes:
-    """Keeps enough of the totals to tell the recent steps from the earlier ones."""
+    """A sliding window over one rank's time totals. It starts anew when the step count falls."""
 
     def __init__(self) -> None:
         self._marks: deque[Counter[str]] = deque([Counter()])

@@ -40,7 +40,7 @@ def folder_of(entries: list[LedgerEntry]) -> str:
 
 
 class FolderWatch:
-    """`facts`: the `folder` and the other `run`; empty if there is none, None until that is known."""
+    """Detects a second run in the save folder. `facts`: `folder` and `run`; empty if none, None until known."""
 
     def __init__(self, run: RunDir, period_s: float) -> None:
         self.facts: dict[str, str] | None = None

@@ -19,10 +19,10 @@ _CLOSING_S = 30.0
 
 
 class Spool:
-    """What the disk does not take waits in memory. Beyond that the program waits, or without a follower it is lost.
+    """Writes one node's stream for `--follow`, in order. What the disk does not take waits in memory.
 
-    `follower`: that one's lock. `shared`: it may be on another host. `several`: there are other writers of the same
-    output, so a line waits for its end.
+    When that is full the program waits, or without a follower the bytes are lost. `follower`: that one's lock.
+    `shared`: it may be on another host. `several`: the output has other writers, so a line waits for its end.
     """
 
     def __init__(self, stream: Path, follower: Path, *, shared: bool, several: bool) -> None:

@@ -31,7 +31,7 @@ class _Sample:
 
 
 class WorkSigns:
-    """One standstill of one worker, which began at `since` on the agent's monotonic clock."""
+    """Samples one worker's activity during one stall, which began at `since` on the agent's monotonic clock."""
 
     def __init__(self, since: float) -> None:
         self._since = self._active_at = since

@@ -83,12 +83,12 @@ class Watched:
     pid: int = 0
     exit: WorkerExit | None = None
     ended_at: float = 0.0
-    source: Source = Source.PROGRAM  # of its page
+    source: Source = Source.PROGRAM  # of its progress record
     logged: Logged | None = None
     stand_in: bool = False
     inner: int = 0  # the program's pid, where `pid` is a wrapper around it
     last_inner: int = 0  # the same, kept after it has gone
-    read_at: float = math.inf  # when its page was last read
+    read_at: float = math.inf  # when its progress record was last read
     unnoticed_s: float = 0.0  # as in `WorkerExit`
 
     @property
@@ -111,7 +111,7 @@ class Watched:
         return Position(source, logged.step, logged.loss, logged.non_finite, logged.loss_step)
 
     def reset_after_suspension(self, now: float) -> None:
-        """We have not looked for a while: what stood still in that time may have moved just as well."""
+        """The agent was suspended, so the worker may have made progress that was not seen."""
         self.effort = ActivityMeter()
         self.moved_at = now
         if self.alive and self.pid and not ((found := read_process(self.process)) and found.alive):
@@ -119,7 +119,7 @@ class Watched:
             self.read_at = now
 
     def poll(self, now: float) -> bool:
-        """Read the page; True if it is news: the first step, a save's end, or another kind of phase."""
+        """Read the progress record; True if it is news: the first step, a save's end, or another kind of phase."""
         before, self.reading = self.reading, self.page.read()
         if self.reading.marked_at > self.read_at:  # a wrapper may have gone on to its next program
             self.unnoticed_s = 0.0
@@ -230,7 +230,7 @@ class Worker(Watched):
 
 
 def new_worker(path: Path, output: WorkerOutput, *, rank: int, local_rank: int, now: float) -> Worker:
-    """A worker that is about to start, with a fresh page."""
+    """A worker that is about to start, with a new progress record."""
     page = ProgressRecord.create(path, rank=rank)
     return Worker(
         rank=rank,
@@ -244,7 +244,7 @@ def new_worker(path: Path, output: WorkerOutput, *, rank: int, local_rank: int, 
 
 
 def _capabilities(workers: Iterable[Watched]) -> tuple[str, ...]:
-    """A launcher, or a wrapper whose program has ended, may have a page on which a rank reported."""
+    """A launcher, or a wrapper whose program has ended, may have a progress record in which a rank reported."""
     return words_of(
         0 if worker.stand_in or worker.source is Source.PROCESS else worker.reading.capabilities
         for worker in workers

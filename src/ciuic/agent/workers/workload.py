@@ -27,7 +27,7 @@ class ProgramStatus:
 
 
 class Workload:
-    """One worker per rank, each reporting for itself. `changed`: there is news for the heartbeat.
+    """The program on this node: one worker per rank, each reporting for itself. `changed`: a heartbeat is due.
 
     `parked`: the heartbeat's offer of a warm restart, while one is under way. `cold`: why the last one was impossible.
     """

@@ -1,1 +1,1 @@
-"""`ciuic check`, `submit`, `tune` and `bench`."""
+"""Commands that check and start runs: `ciuic run`, `check`, `submit`, `tune` and `bench`."""

@@ -49,7 +49,7 @@ MasterAddress = Annotated[
 
 
 class Interrupts:
-    """Notes signals from now on. Of Ctrl-C, the first two are requests to the run; only a third ends this command.
+    """Records signals from its creation on. Two Ctrl-Cs are requests to the run; only a third ends this command.
 
     `saves`: SIGTERM is a request too. It always is for a container's command, whose exit kills a local job.
     """

@@ -63,7 +63,7 @@ def read(root: Path | None, name: str, now: float, slurm: Any, watched: dict[str
 
 
 def read_of(run: Any, now: float, slurm: Any, watched: dict[str, Any] | None) -> Any:
-    """One look, without `slurm` at files only; `watched` keeps the observers."""
+    """One observation, without `slurm` of files only; `watched` keeps the observers."""
     from ciuic.supervisor.adapters.readers.rundir import Observer
     from ciuic.supervisor.view.load import read as look
 

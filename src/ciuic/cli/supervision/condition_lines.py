@@ -14,7 +14,7 @@ _LINE_BYTES, _COMPARED, _KEPT_LINES = 2000, 200, 200
 
 
 class ConditionLines:
-    """Each is said once, as far as the line of an event has not said it. Those that last are said at the end."""
+    """Turns conditions into lines: each once, without what an event has shown. Lasting ones are shown at the end."""
 
     def __init__(self) -> None:
         self._known: set[tuple[str, str]] = set()

@@ -60,9 +60,10 @@ _COPY_TRIES, _COPIER_START_S = 3, 15.0
 
 
 class Continuation:
-    """`pending`: the command has yet to get the run going. `stopped`: its SIGTERM has been dealt with.
+    """Pauses a run on SIGTERM, and resumes it when the command is repeated. It requests at most one pause.
 
-    `signalled`: it has had to tell the agents itself.
+    `pending`: the command has yet to get the run going. `stopped`: its SIGTERM has been dealt with.
+    `signalled`: it has had to signal the agents itself.
     """
 
     def __init__(self, followed: Followed, say: Callable[[str], None]) -> None:

@@ -20,9 +20,9 @@ _POLL_S = 0.02
 
 
 class Delivery:
-    """Every byte once, also over several followers in turn. `complete`: none was lost, or refused by the output.
+    """Copies spooled output, every byte once, also over several followers in turn.
 
-    `write` raises OSError if the output does not take the bytes.
+    `complete`: no byte was lost or refused. `write` raises OSError if the output does not take the bytes.
     """
 
     def __init__(self, run: RunDir, write: Callable[[bytes], None], say: Callable[[str], None]) -> None:

@@ -183,7 +183,7 @@ def _delivery(followed: Followed, terminal: Terminal) -> Delivery | None:
 
 
 class _Follower:
-    """`code`: the exit code, once the run has ended."""
+    """Shows one run until it ends. It reads the journal before the logs. `code`: the exit code at the end."""
 
     def __init__(self, followed: Followed, terminal: Terminal, supervisor: ForegroundSupervisor) -> None:
         self.code: int | None = None

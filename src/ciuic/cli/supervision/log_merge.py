@@ -146,7 +146,7 @@ def _texts(found: list[tuple[int, list[Path]]], wanted: Wanted) -> Iterator[str]
 def follow(run: RunDir, wanted: Wanted, tail: int, wait: Callable[[], bool]) -> Iterator[str]:
     """The last `tail` lines, and then what comes, of nodes and attempts that come later too; until `wait` says no.
 
-    What is read at one look is merged by time; a line that reaches this host later follows later.
+    What is read in one poll is merged by time; a line that reaches this host later follows later.
     """
     oldest = max((number for number, _ in _paths(run, wanted)), default=0) if wanted.attempt == 0 else 0
     logs = _Logs(run, replace(wanted, attempt=wanted.attempt or -1), oldest)
@@ -204,7 +204,7 @@ class _Written:
 
 
 class ProgramOutput:
-    """What the program itself has written, without stamps and the agents' lines. `tail`: of what is there already."""
+    """Reads the program's own lines, without stamps or the agents' lines. `tail` limits only the first read."""
 
     def __init__(self, run: RunDir, attempt: int, tail: int, *, delivered: bool = False) -> None:
         self._run = run
@@ -268,7 +268,7 @@ class _Place:
         self._stamp = ""
 
     def new(self) -> Iterator[tuple[str, Path, str]]:
-        """Whole lines since the last look."""
+        """Whole lines since the last call."""
         while data := self._tail.read(_AT_ONCE):
             for line in data.split(b"\n")[:-1]:
                 text = line.decode(errors="replace") + "\n"

@@ -32,7 +32,7 @@ _LOCAL_DISK_S, _PRIVATE_S = 90.0, 45.0
 
 
 class NodeContinuation(Continuation):
-    """`exit_code`: set when this command must leave a run that has not ended."""
+    """The `Continuation` of one node's command. `exit_code` is set when it must leave a run that has not ended."""
 
     def __init__(
         self, followed: Followed, rank: int, supervisor: ForegroundSupervisor, say: Callable[[str], None]

@@ -20,7 +20,7 @@ _PLAIN_S = 10.0  # into a file or a pipe, progress is written as a line of its o
 
 
 class Terminal:
-    """`bars`: where the redrawn line goes. Our own lines go to stderr. A stream that was closed ends no supervision."""
+    """Writes a followed run's output; a closed stream raises nothing. `bars` gets the bar, stderr our lines."""
 
     def __init__(self) -> None:
         self.bars: TextIO = sys.stdout

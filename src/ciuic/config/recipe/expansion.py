@@ -62,6 +62,8 @@ def script_start(command: Sequence[str]) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class _Expander:
+    """Expands the settings of one recipe and collects the problems. It never substitutes a secret."""
+
     bases: Sequence[Path]
     secrets: frozenset[str]
     assigned: frozenset[str]

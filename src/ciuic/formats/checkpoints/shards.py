@@ -16,7 +16,7 @@ _SYNC_EVERY = 64 << 20  # bounds what the kernel holds back, and so the longest 
 
 
 class ShardFile:
-    """A file that hashes what passes, syncs now and then, and tells that it moves."""
+    """A checkpoint file being written. Its checksums cover every byte; it syncs often and reports progress."""
 
     def __init__(self, file: BinaryIO, moved: Callable[[], None]) -> None:
         self._file = file

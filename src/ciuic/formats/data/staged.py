@@ -84,7 +84,7 @@ def whole(size: int) -> int:
 
 
 class Sums:
-    """Takes a shard's bytes in order; knows the checksum of all and those of the blocks."""
+    """Computes the checksums of a shard and of its blocks, from its bytes in order."""
 
     def __init__(self, shard: Shard) -> None:
         self.size = 0

@@ -228,7 +228,7 @@ class EvidenceKept(Body):
     """Where a generation's workers stood lies in the directory `path`. `order`: whose wish it was, "" for a verdict.
 
     `nodes` have kept theirs, `missing` have not (yet). `digest`: language → two lines that say what it means.
-    `suspects`, `phase`: who kept the others waiting and in what, where it tells more than the pages did.
+    `suspects`, `phase`: who kept the others waiting and in what, where it tells more than the progress records.
     `waiting`: ranks that wait in a collective. `mismatch`: the calls that prove a deadlock. Both only for an order, as are
     `loading`, the ranks that wait for a batch and for neither storage nor network, and `batch`, the first waiting one's.
     """

@@ -17,7 +17,7 @@ class JournalReplacedError(OSError):
 
 
 class JournalReader:
-    """Reads incrementally: each `new` returns what was appended since, so a tick costs what changed."""
+    """An incremental reader of the journal. `new` returns each event once, and only from whole lines."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -63,7 +63,7 @@ class JournalReader:
 
 
 class Journal:
-    """The writing side. The caller holds the run's lock, and hands in the clock and the epoch's guard."""
+    """The journal's writer. An event is stored whole or not at all. The caller must hold the run's lock."""
 
     def __init__(self, path: Path, *, clock: Callable[[], float], epoch: int) -> None:
         self.path = path

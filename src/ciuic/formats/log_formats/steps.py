@@ -1,4 +1,4 @@
-"""Step numbers and tqdm bars in any program's output. The exact lines of known programs are in `_programs`."""
+"""Step numbers and tqdm bars in any program's output. Known programs' lines: `ciuic_hook.shared.programs`."""
 
 import re
 

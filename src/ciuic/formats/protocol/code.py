@@ -7,7 +7,9 @@ from ciuic.formats.layout import RunDir
 from ciuic.system import files
 
 VERSION = 1
-EDITED = "edited"  # in a beat's health: `files`, the first few, and their `count`. The node does not start
+EDITED = (
+    "edited"  # in a heartbeat's health: `files`, the first few, and their `count`. The node does not start
+)
 
 
 def write_code(run: RunDir, hashes: Mapping[str, str]) -> None:

@@ -1,7 +1,7 @@
 """Stack dumps and other evidence, collected before the workers of a generation are killed.
 
 The agent of each node writes `attempts/N/evidence/gNNNN/<node>.json`; the supervisor reads them and says in two lines
-what they mean. A worker helps by two files beside its page (see `ciuic.trainer.runtime.debug_dump`); any program may do the same.
+what they mean. Any program may add two files beside its progress record (see `ciuic.trainer.runtime.debug_dump`).
 """
 
 import signal
@@ -17,7 +17,7 @@ from ciuic.system import files
 
 VERSION = 1
 STACK_SIGNAL = signal.SIGUSR2  # a worker that catches it writes its Python stacks into STACKS
-STACKS = ".stacks"  # what follows the page's path: stacks written by faulthandler
+STACKS = ".stacks"  # what follows the progress record's path: stacks written by faulthandler
 WAKE = ".wake"  # a FIFO: a byte in it asks for the flight recorder's entries
 FLIGHT = ".flight"  # those entries, as JSON
 NCCL = ".nccl-"  # prefix of torch's own FIFO and dump for NCCL (rank and `.pipe` follow)
@@ -101,7 +101,7 @@ class NodeEvidence:
     files: tuple[str, ...] = field(default=())
     at: float = 0.0  # UTC seconds at which the collection began, by the clock of `Collective.at`; 0: unknown
     loaders: tuple[WorkerEvidence, ...] = ()  # the busy loader processes of ranks that wait for a batch
-    batches: Mapping[str, str] = field(default_factory=dict)  # those ranks → a `_batch.Batch` as JSON
+    batches: Mapping[str, str] = field(default_factory=dict)  # those ranks → a `batch.Batch` as JSON
 
 
 def reads_batch(worker: WorkerEvidence) -> bool:

@@ -38,7 +38,7 @@ class WorkerExit:
     source: AnySource = Source.PROGRAM  # of `step` and `phase`
     stand_in: bool = False  # the command that starts the ranks; `rank` is its node's index
     unrequested: bool = False  # it has exited with 75 although its agent had no signal to save
-    batch: str = ""  # a `_batch.Batch` as JSON
+    batch: str = ""  # a `batch.Batch` as JSON
     unnoticed_s: float = 0.0  # it died up to this long before `ended_s`, while its agent did not run
 
     @property

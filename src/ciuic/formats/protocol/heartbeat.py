@@ -27,7 +27,7 @@ from ciuic.system.nfs import make_directory, open_shared
 
 SIZE = 8192
 UNFIT = "unfit"
-"""In a beat's health: `why` its node was left out before it trained."""
+"""In a heartbeat's health: `why` its node was left out before it trained."""
 _MAGIC = b"CIUICBT1"
 _HEADER = len(_MAGIC) + 16  # magic, 8 hex digits of length, 8 of CRC-32
 _PHASES = {phase.word: phase for phase in Phase}
@@ -89,7 +89,7 @@ class WorkerHeartbeat:
 
 @dataclass(frozen=True, kw_only=True)
 class Heartbeat:
-    """One node. `sequence` moves with every beat; `port` is the listening socket for the next generation."""
+    """One node. `sequence` moves with every heartbeat; `port` is the listening socket for the next generation."""
 
     node: str
     attempt: int
@@ -167,7 +167,7 @@ def _codes(beat: Heartbeat) -> dict[str, Any]:
 
 
 def decode(data: bytes) -> Heartbeat | None:
-    """The beat in these bytes; None if they are torn, empty or of another make."""
+    """The heartbeat in these bytes; None if they are torn, empty or of another make."""
     if data[: len(_MAGIC)] != _MAGIC:
         return None
     try:
@@ -253,7 +253,7 @@ _CONVERTED: tuple[tuple[str, Callable[[Any], object]], ...] = (
 
 
 class HeartbeatFile:
-    """The writing side: one descriptor held open, one pwrite and one fsync a beat."""
+    """The writing side: one descriptor held open, one pwrite and one fsync a heartbeat."""
 
     def __init__(self, path: Path) -> None:
         make_directory(path.parent, parents=True)
@@ -268,7 +268,7 @@ class HeartbeatFile:
 
 
 def read_beat(path: Path) -> Heartbeat | None:
-    """The newest beat, opened afresh; None when torn or not there yet. Other errors are raised."""
+    """The newest heartbeat, opened afresh; None when torn or not there yet. Other errors are raised."""
     try:  # thousands a second: without the layers of open()
         descriptor = open_shared(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

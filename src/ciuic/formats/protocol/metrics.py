@@ -24,7 +24,7 @@ def metrics_files(run: RunDir) -> list[tuple[Writer, Path]]:
 
 
 class RowReader:
-    """Follows one file. One that has become shorter is another one: `replaced` is called, and it is read anew."""
+    """Reads one metrics file incrementally. If it shrinks, `replaced` is called and it is read from the start."""
 
     def __init__(self, path: Path, replaced: Callable[[], None] = lambda: None) -> None:
         self._path, self._replaced = path, replaced

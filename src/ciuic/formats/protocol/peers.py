@@ -81,7 +81,7 @@ class Summary:
 
 
 class SummaryFiles:
-    """The summaries of one attempt. All methods raise OSError."""
+    """One attempt's numbered summaries. None is ever overwritten. All methods may raise OSError."""
 
     def __init__(self, place: AttemptDir) -> None:
         self._place = place

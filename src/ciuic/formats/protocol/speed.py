@@ -7,7 +7,7 @@ from ciuic_hook.shared.measuring import stopwatch
 
 PHASES, COMPUTE, APART = stopwatch.PHASES, stopwatch.COMPUTE, stopwatch.APART
 ENDED = "timed"
-"""In a beat's health: `generation`, and for each of its `ranks` that has ended, the number, `spent` and `details`."""
+"""In a heartbeat's health: `generation`, and for each ended rank in `ranks`, its number, `spent` and `details`."""
 GROUPS = {"data": ("data",), "compute": COMPUTE, "wait": ("wait",), "other": ("other",)}
 LAST_STAGE = 2
 

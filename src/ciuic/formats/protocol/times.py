@@ -7,7 +7,7 @@ from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.states import Phase, Source
 
 TIMES = "times"
-"""`at`: the beat's time by its node's clock (UTC). `started`, `begun`, `stepped`: so many seconds before it the
+"""`at`: the heartbeat's time by its node's clock (UTC). `started`, `begun`, `stepped`: so many seconds before it the
 workers started, reported their `first_step`, and completed a new one. What has not happened is missing."""
 _STARTING = frozenset({Phase.START, Phase.COMPILE, Phase.LOAD})
 
@@ -21,7 +21,7 @@ class Milestones:
     reached: dict[str, float] = field(default_factory=dict)
 
     def report(self, workers: Sequence[WorkerHeartbeat], now: float, utc: float) -> dict[str, float]:
-        """The value of `TIMES` for a beat with these workers. `utc` is `now` on the wall clock."""
+        """The value of `TIMES` for a heartbeat with these workers. `utc` is `now` on the wall clock."""
         self.reached.setdefault("started", now)
         if counting := [worker for worker in workers if _counts(worker)]:
             step = min(worker.step for worker in counting)

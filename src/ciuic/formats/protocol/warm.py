@@ -5,7 +5,7 @@ from typing import Any
 
 from ciuic.messages import restore_codes, with_codes
 
-COLD = "cold"  # in a beat's health
+COLD = "cold"  # in a heartbeat's health
 
 
 def cold_report(generation: int, reason: str) -> dict[str, Any]:

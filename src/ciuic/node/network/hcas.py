@@ -250,7 +250,7 @@ def _warnings(left: _Ports, near: _Near | None, ports: _Ports, awake: _Ports) ->
 
 
 class _Exclusions:
-    """Takes candidates out and remembers the first reason for each."""
+    """Excludes HCAs and ports from the candidates, and keeps the reason for each."""
 
     def __init__(self) -> None:
         self._whole: dict[str, str] = {}

@@ -50,7 +50,7 @@ def named_paths(run: RunDir, config: RunConfig) -> list[str]:
 
 
 class Ledger:
-    """For one thread."""
+    """The checkpoint entries in the run directory. Each is written atomically; an instance is for one thread."""
 
     def __init__(self, run: RunDir) -> None:
         self._run, self._directory = run, run.saves
@@ -129,7 +129,7 @@ class Ledger:
 
 
 class SharedMemoryLedger:
-    """The copy in shared memory, which a container sees without a bind mount."""
+    """A node's copy of the ledger in shared memory, which a hook in a container sees without a bind mount."""
 
     def __init__(
         self, run: RunDir, attempt: int, config: RunConfig, node: str, snapshot_socket: str = ""

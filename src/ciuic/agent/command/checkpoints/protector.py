@@ -75,7 +75,7 @@ _DIGESTS = "digests"  # in a save's source: of this checkpoint and the earlier o
 
 
 class CheckpointProtector:
-    """Every method may take as long as a copy does."""
+    """Records, protects and restores a script's checkpoints. Any method may block for as long as a copy takes."""
 
     def __init__(
         self,

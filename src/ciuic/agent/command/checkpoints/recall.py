@@ -30,7 +30,10 @@ _EARLIER_RUNS = 20  # of the same name, that a first start looks at
 
 
 class ScriptReplicaRestore:
-    """For one start. `restored_from`: the copy that was fetched. `refusal`: why the job must not start."""
+    """Restores a checkpoint from a replica for one start. No file is replaced before all have been verified.
+
+    `restored_from`: the replica that was fetched. `refusal`: why the job must not start.
+    """
 
     def __init__(
         self, run: RunDir, config: RunConfig, protection: Protection, tell: Callable[[str], None]

@@ -56,7 +56,7 @@ class Candidate:
 
 
 class PatternScanner:
-    """Follows the matches from scan to scan."""
+    """Tracks a pattern's matches across scans. A match whose files have changed becomes a new candidate."""
 
     def __init__(self, pattern: CheckpointPattern) -> None:
         self.pattern = pattern

@@ -47,9 +47,10 @@ class Finiteness:
 
 
 class Trust:
-    """A checkpoint is usable unless NaN follows it. The one before stays protected until that is ruled out.
+    """Tracks which checkpoints are finite. One is usable unless NaN follows it.
 
-    `finite`: the newest one that is known to be finite. `loaded`: a later one, from which the program starts.
+    The one before stays protected until that is ruled out. `finite`: the newest one that is known to be finite.
+    `loaded`: a later one, from which the program starts.
     """
 
     def __init__(self, finite: LedgerEntry | None = None, loaded: LedgerEntry | None = None) -> None:

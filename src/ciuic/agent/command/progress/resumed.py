@@ -8,7 +8,7 @@ from ciuic.system import files
 
 
 class BarMemory:
-    """For one start of the command, from the checkpoint of `step`; 0 without one."""
+    """Stores the bar's length, only in a start that does not resume. `step`: the resume step, or 0."""
 
     def __init__(self, folder: Path, bar: TrainingBar, step: int) -> None:
         self._path, self._bar, self._kept = folder / "bar-total", bar, 0

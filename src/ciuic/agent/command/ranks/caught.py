@@ -22,7 +22,7 @@ _BLOCKED = ("futex", "pipe_read", "do_wait")  # kernel functions
 
 
 class CaughtFailure:
-    """The newest one on this node: the exits of the ranks that failed together, the cause first."""
+    """This node's newest held failure: the exits of the ranks that failed together, the cause first."""
 
     def __init__(self, monitor: Monitor, directory: Path) -> None:
         self._own_exit = Path(own_exit_path(str(directory)))

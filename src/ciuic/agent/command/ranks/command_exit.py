@@ -55,7 +55,7 @@ def peer_codes(peers: Mapping[str, Heartbeat], *, stand_ins: bool) -> list[int]:
 
 
 class CommandExit:
-    """A script may exit with 0 after a crash, so its launchers' and srun's reports count as well as its code."""
+    """Judges a command's exit. It may be 0 after a crash, so the reports of launchers and srun count too."""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ def exit_signal(arguments: Sequence[str]) -> int:
 
 
 class KnownProgram:
-    """On one node. A training that only names a folder is recognized by the marker in it."""
+    """Identifies the program on one node. If its arguments only name a folder, the marker in it must confirm."""
 
     def __init__(self, report: Callable[[Found], None]) -> None:
         self._report = report

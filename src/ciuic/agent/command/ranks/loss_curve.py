@@ -14,7 +14,7 @@ _FIRST_NODE_S = 5.0  # by then the first node's heartbeat would show a step
 
 
 class LossCurve:
-    """The first node writes. If it knows no step, the last one does: Megatron logs on its last rank."""
+    """Writes a script's metrics on the first node or, if that knows no step, on the last (as for Megatron)."""
 
     def __init__(self, path: Path, members: Sequence[str], node: str) -> None:
         self._writer = CurveWriter(path)

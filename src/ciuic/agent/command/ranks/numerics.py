@@ -27,7 +27,7 @@ def can_go_back(entries: list[LedgerEntry], config: RunConfig) -> bool:
 
 
 class NumericsTracker:
-    """One generation on one node. `watched`: the hook checks the weights, so losses are grounds for warnings only."""
+    """Tracks NaN in one generation on one node. While the hook checks weights (`watched`), losses only warn."""
 
     def __init__(self) -> None:
         self.watched = False

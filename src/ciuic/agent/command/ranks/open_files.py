@@ -24,7 +24,7 @@ _LIKE_CHECKPOINT = re.compile(
 
 
 class WriteWatch:
-    """Remembers the last write, so as not to end a program between two files of one checkpoint."""
+    """Detects checkpoint writes, across the gaps between files. It asks to wait for `WRITING_S` at most."""
 
     def __init__(self) -> None:
         self._writing_since: float | None = None

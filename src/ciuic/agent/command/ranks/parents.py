@@ -68,7 +68,7 @@ class Parent:
 
 
 class Parents:
-    """Of one generation on one node. `script`: the command's text."""
+    """Finds the parents that may catch a rank's failure, in one generation. `script`: the command's text."""
 
     def __init__(self, directory: Path, node: str, script: str) -> None:
         self._directory, self._node, self.script = directory, node, script

@@ -21,10 +21,10 @@ _QUICK_EXIT_S = 5.0  # so long a launcher is held in advance, which only delays 
 
 
 class SaveRequest:
-    """One generation's request. `held`: launchers and shells that were stopped.
+    """One generation's request to save. It signals each process at most once.
 
-    A launcher would answer the first exit with 75 by killing the ranks that still save, and a script would go on to
-    its next line.
+    `held`: launchers and shells that were stopped. A launcher would answer the first exit with 75 by killing
+    the ranks that still save, and a script would go on to its next line.
     """
 
     def __init__(self, watch: ScriptWatch, batch: BatchJob | None, *, released: bool) -> None:

@@ -14,7 +14,7 @@ _BUSY_CORES = 0.5
 
 
 class Survey:
-    """Reading all of /proc costs tens of milliseconds on a large node, so `table` is a second or two old."""
+    """A cached process table, a second or two old: reading /proc takes tens of milliseconds on a large node."""
 
     def __init__(self, read: Callable[[], Table]) -> None:
         self.table: Table = {}

@@ -56,7 +56,7 @@ def dead_launcher(ranks: Iterable[Rank]) -> Process | None:
 
 
 def source_of(record: RankRecord | None, worker: Watched) -> Source:
-    """A program that calls `ciuic_progress` has put its pid on the page, with or without the hook."""
+    """A program that calls `ciuic_progress` has put its pid in the progress record, with or without the hook."""
     if record is not None and record.source is not Source.PROCESS:
         return record.source
     marked = worker.reading.pid or (record is None and worker.reading.counter)
@@ -103,7 +103,7 @@ class RankTracker:
         return new
 
     def take_found(self, found: Collection[Found], shared: Path | None, now: float) -> list[Rank]:
-        """Follow ranks found in /proc. `shared`: the command's page, which they inherit. Returns the new ranks."""
+        """Follow ranks found in /proc. `shared`: the progress record that they inherit. Returns the new ranks."""
         if self.hooked:
             return []
         pids = {item.process.pid for item in found}
@@ -120,7 +120,7 @@ class RankTracker:
         ]
 
     def watch(self, now: float) -> bool:
-        """Read pages and process states. True if there is news for the heartbeat."""
+        """Read progress records and process states. True if there is news for the heartbeat."""
         news = False
         for rank in self.ranks.values():
             worker = rank.worker

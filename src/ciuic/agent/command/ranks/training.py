@@ -63,7 +63,7 @@ class _Seen:
 
 
 class TrainingWatch:
-    """All ranks of one generation on this node. Of a script's trainings, each is told by its total."""
+    """The training status of this node's ranks in one generation. Trainings are identified by their total."""
 
     def __init__(self, logged: LoggedTraining) -> None:
         self._logged = logged
@@ -120,7 +120,7 @@ class TrainingWatch:
 
 
 class RemoteWork:
-    """Whether a command leaves its work to ssh, whose processes belong to no step of the job."""
+    """Detects a command that leaves its work to ssh, whose processes belong to no step of the job."""
 
     def __init__(self, now: float) -> None:
         self.in_script = False  # the sbatch script's text says so

@@ -64,9 +64,10 @@ _EARLY_S, _EARLY_SURVEY_S = 60.0, 0.2  # a second launcher must be found while i
 
 
 class ScriptWatch:
-    """`launched`: the command starts the ranks; otherwise each command is one.
+    """Monitors one generation of a custom script on one node. `state` changes only through `apply`.
 
-    `awaited`: the ranks that a warm restart has ordered, and that have yet to appear.
+    `launched`: the command starts the ranks; otherwise each command is one. It never returns to False.
+    `awaited`: the ranks that a warm restart has requested, and that have yet to appear.
     """
 
     def __init__(

@@ -62,7 +62,7 @@ def reported_failure(line: str) -> StepFailure | None:
 
 
 class StepFailures:
-    """The steps of one start of the script. Times are monotonic, of the batch host."""
+    """The srun steps of one start of the script, and their failures. Times are the batch host's, monotonic."""
 
     def __init__(self, script: str) -> None:
         self._script, self._tolerated = script, list(_tolerated_steps(script))

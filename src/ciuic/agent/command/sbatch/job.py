@@ -39,7 +39,7 @@ _POLL_S = 1.0
 
 
 class BatchJob:
-    """On agents other than the batch host's, only `poll` and `save_due` do anything."""
+    """Manages a command in the batch step. On the other hosts, only `poll` and `save_due` do anything."""
 
     def __init__(
         self, run: RunDir, attempt: int, config: RunConfig, me: Identity, tell: Callable[[str], None]

@@ -22,9 +22,9 @@ _MOST_FILES, _MOST_BYTES, _LONGEST = 50, 1 << 18, 1024
 
 
 class Mentions:
-    """`folders`: existing ones to search. `names`: the last two parts of paths that end with a name with ID in it.
+    """The paths that a command names. `own`: the folders that it names itself, not only as the place of a file.
 
-    `own`: the folders that the command names itself, and not only as the place of a file.
+    `folders`: existing ones to search. `names`: the last two parts of paths that end with a name with ID in it.
     `used`: the job id may be part of a name. `unresolved`: a use of it for checkpoints whose place is unknown.
     """
 

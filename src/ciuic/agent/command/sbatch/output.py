@@ -16,7 +16,7 @@ _MOST_LINES = 100_000
 
 
 class Stream:
-    """`writer` is for the command. It is a pipe if the job has no file that can be read back, such as /dev/null."""
+    """One output stream of the command. `writer` is the job's file, or a pipe if that cannot be read back."""
 
     def __init__(self, descriptor: int | None) -> None:
         self.path: Path | None = None

@@ -44,7 +44,7 @@ def restart_variables(run: RunDir, at: tuple[int, int]) -> dict[str, str]:
 
 
 class JobIdLinks:
-    """Before a later job starts its command, the first agent links names with its id to those with an earlier one."""
+    """Links paths with this job's id to an earlier job's, on the first agent. Not `ready` until that is done."""
 
     def __init__(
         self, run: RunDir, attempt: int, config: RunConfig, me: Identity, tell: Callable[[str], None]

@@ -30,7 +30,7 @@ def user_steps(job_id: str, ask: squeue.Ask = squeue.ask) -> list[str] | None:
 
 
 class StepKiller:
-    """Kills the steps until Slurm lists none."""
+    """Kills the job's steps until Slurm lists none, or only stranded ones. One thread does so at a time."""
 
     def __init__(self, job_id: str, ask: squeue.Ask = squeue.ask) -> None:
         self._job_id, self._ask = job_id, ask

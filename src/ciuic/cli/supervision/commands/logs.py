@@ -13,7 +13,7 @@ from ciuic.cli.supervision.common import NameOrNewest, Where, fail, find, wait
 if TYPE_CHECKING:
     from ciuic.formats.layout import RunDir
 
-_LOOK_S = 0.5  # between two looks at the logs
+_LOOK_S = 0.5  # between two polls of the logs
 _FIRST_LINES = 20  # of a followed log
 
 

@@ -79,7 +79,7 @@ def _watch(root: Path | None, name: str, lang: str) -> None:
     from ciuic.cli.supervision.run_list import runs_view
     from ciuic.cli.supervision.tables import run_view
 
-    seen: dict[str, Any] = {}  # run → its observer: whether a beat moves shows only over time
+    seen: dict[str, Any] = {}  # run → its observer: whether a heartbeat moves shows only over time
 
     name = name and str(find(root, name).path)  # a newer run of this name must not replace it
 
