@@ -134,8 +134,9 @@ def receive_streams() -> int | None:
 
 
 class CommandInput:
-    """The node agent's side. If `local` or `joined`, the agent's own input is from `for_agent`.
+    """Provides the standard input of a node agent's commands. Only the first generation gets the caller's pipe.
 
+    If `local` or `joined`, the agent's own input is from `for_agent`.
     `joined`: each node has a command of its own, so the run's record does not describe this node's input.
     """
 

@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(kw_only=True)
 class HotSettings:
-    """Those in force on this rank; the same on all. `rate_factor` multiplies every learning rate."""
+    """The live settings in force; all ranks change them at the same step. `rate_factor` scales every rate."""
 
     config: RunConfig
     ranks: Ranks

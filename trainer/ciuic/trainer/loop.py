@@ -55,7 +55,7 @@ _CAPABILITIES = (
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingLoop:
-    """Everything a run trains with."""
+    """Runs the steps, evaluations and saves. All ranks save and stop at the same step."""
 
     config: RunConfig
     ranks: Ranks

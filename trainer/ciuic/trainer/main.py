@@ -1,6 +1,6 @@
 """Entry of a worker: set up, train, leave with the agreed exit code.
 
-Runs as `python -P -m ciuic.trainer`, or is called in a process forked after `trainer.preload` was imported.
+Runs as `python -P -m ciuic.trainer`, or is called in a process forked after `ciuic.trainer.preload` was imported.
 """
 
 import argparse

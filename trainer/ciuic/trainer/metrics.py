@@ -22,7 +22,7 @@ _MOST_WAITING = 16 << 20
 
 
 class Metrics:
-    """metrics/aNNNN-gNNNN.jsonl of this generation. On other ranks than 0 it writes nothing."""
+    """Writes this generation's metrics/aNNNN-gNNNN.jsonl, on rank 0 only. A failed write never ends training."""
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class Metrics:
         return {name: value for name, value in named.items() if value is not None}
 
     def _device_figures(self) -> dict[str, float]:
-        """Of rank 0's GPU, 0 to 1; each look at the driver stands in one line only."""
+        """Of rank 0's GPU, 0 to 1; each poll of the driver stands in one line only."""
         found = self._device()
         number = found.get("sample", -1)
         if number == self._sample:

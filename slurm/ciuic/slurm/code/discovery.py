@@ -30,7 +30,7 @@ _INSTALLED = frozenset({"site-packages", "dist-packages", "node_modules", "__pyc
 
 
 class Discovery:
-    """Adds what it finds to `found`."""
+    """Adds a command's code and configuration files to `found`, until that is exhausted."""
 
     def __init__(self, found: Fingerprints, directory: Path, environment: Mapping[str, str]) -> None:
         self._found, self._variables = found, {**environment, "PWD": str(directory)}

@@ -14,7 +14,7 @@ _SAMPLES, _SAMPLE_BYTES = 64, 64 << 10
 
 
 class Fingerprints:
-    """`files`: path → hash."""
+    """Hashes files into `files` (path → hash), each once, until the budget of files, bytes or time is spent."""
 
     def __init__(self) -> None:
         self.files: dict[Path, str] = {}

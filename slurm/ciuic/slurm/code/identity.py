@@ -18,7 +18,7 @@ from ciuic_hook.shared.sources import READ, RUN, WRITTEN
 
 
 class Code:
-    """`hashes`: by path, of the files that the command names or the job has imported, except those that it writes."""
+    """Detects edits to code. `hashes`: by path, the files that the job names or imports but does not write."""
 
     def __init__(self) -> None:
         self.hashes: dict[str, str] = {}

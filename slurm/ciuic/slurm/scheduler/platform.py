@@ -39,7 +39,7 @@ def exit_marker(place: AttemptDir, name: str) -> Path:
 
 
 class Silence:
-    """For how long something was watched without a change. `moved`: it was ever seen to change."""
+    """Measures how long a polled value has stayed unchanged. `moved`: it was ever seen to change."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.seconds, self.moved = 0.0, False
@@ -57,7 +57,7 @@ class Silence:
 
 
 class PlatformQueue:
-    """It takes several polls of one instance to find that a node is gone."""
+    """Reads a platform job's state from its files. Finding a lost node takes several polls of one instance."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

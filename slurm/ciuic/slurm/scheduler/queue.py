@@ -70,7 +70,7 @@ class QueueClient(Protocol):
         ...
 
     def cancel(self, job: Job, *, force: bool) -> bool:
-        """Ask the job to end; with `force`, make it. `look` tells when it is over.
+        """Ask the job to end; with `force`, make it. `poll` tells when it is over.
 
         Returns soon: False when the queue did not hear of it, and must be asked again.
         """
@@ -156,7 +156,7 @@ def read_beats(run: RunDir, attempt: int) -> list[Heartbeat]:
 
 
 class SlurmQueue:
-    """Slurm, asked through the text of its clients: once for all jobs, and for each one that is not listed."""
+    """Polls and cancels jobs through Slurm's clients: one query for all jobs, and one for each unlisted job."""
 
     def __init__(self, ask: squeue.Ask = squeue.ask) -> None:
         self._ask = ask

@@ -22,9 +22,9 @@ _SILENT = re.compile(
 
 
 class QueryDeadline:
-    """Slurm's clients, all together for so many seconds from the first question on. Each question is asked once.
+    """Runs Slurm commands under one deadline, which starts with the first. Each distinct command runs only once.
 
-    `silent`: why there is no answer, "" while there was one to each question.
+    `silent`: why there is no answer, "" while there was one to each command.
     """
 
     def __init__(

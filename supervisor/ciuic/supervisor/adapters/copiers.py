@@ -47,9 +47,9 @@ class LastCopies:
 
 
 class Copiers:
-    """`epoch` is the supervisor's: a copier of an older one does nothing any more.
+    """The copier processes of one run. At most one of each kind runs at a time.
 
-    `secrets` names variables that are not handed on: the robots' keys are no business of a copier's.
+    `epoch`: the supervisor's; a copier of an older one stops. `secrets`: variables (webhook keys) withheld.
     """
 
     def __init__(self, run: RunDir, epoch: int, secrets: frozenset[str], say: Callable[[str], None]) -> None:

@@ -51,7 +51,7 @@ _LOOKUP_INTERVAL_S = 5.0  # for a submission whose outcome is unknown
 
 @dataclass(kw_only=True)
 class ActionExecutor:
-    """Applies actions to one run: to its journal, its control.json and its job.
+    """Applies actions to one run's journal, control.json and job. Never submits while another attempt is open.
 
     `clock` is monotonic; `say` receives log lines.
     """

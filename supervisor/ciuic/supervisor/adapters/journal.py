@@ -41,9 +41,9 @@ class EventLog(Protocol):
 
 
 class JournalWriter:
-    """`guard` is called before every event: an overtaken supervisor writes nothing.
+    """Appends events to a run's journal. `history` changes only after an event is written durably.
 
-    `beginning` replaces a lost first event.
+    `guard` runs before each write: an overtaken supervisor writes nothing. `beginning` replaces a lost first event.
 
     Raises:
         JournalLostError: the journal is missing, empty or without its beginning, and there is no replacement.
@@ -102,7 +102,7 @@ class JournalWriter:
 
 
 class MemoryJournal:
-    """Holds the events of alerts while the journal cannot be written."""
+    """Holds alert events while the journal cannot be written. `move_to` drops each only after writing it."""
 
     def __init__(self, run: RunDir, history: History, clock: Callable[[], float]) -> None:
         self.run, self.history, self._clock = run, history, clock

@@ -46,7 +46,7 @@ class _Node:
 
 
 class HeartbeatLag:
-    """The usual gap between two movements of a node's beat, beyond its period."""
+    """Estimates how late heartbeats become visible here: the usual gap between two, beyond their period."""
 
     def __init__(self, place: Path) -> None:
         self._network = is_network(place)

@@ -67,7 +67,7 @@ def read_holder(path: Path) -> Holder | None:
 
 
 class Leadership:
-    """Held from `take` to `release`."""
+    """A supervisor's exclusive claim on a root, from `take` to `release`. `check` raises once it is overtaken."""
 
     obstacle: OSError | None = None  # see `DeferredLeadership`
 
@@ -121,7 +121,7 @@ class Leadership:
 
 
 class DeferredLeadership:
-    """For a supervisor that starts on a full disk. Each `beat` tries again; until one succeeds it only sends alerts."""
+    """Leadership delayed by a full disk. Each `beat` retries; until one succeeds, only alerts are sent."""
 
     def __init__(self, root: Root, error: OSError, acquire: Callable[[], Leadership]) -> None:
         self._root, self._acquire = root, acquire

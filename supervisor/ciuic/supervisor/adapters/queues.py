@@ -40,7 +40,7 @@ class _Known:
 
 
 class Queues:
-    """The queue of each executor. `clock` is monotonic."""
+    """Job states from each executor's queue. At most one Slurm poll runs at a time. `clock` is monotonic."""
 
     def __init__(self, clock: Callable[[], float], slurm: QueueClient | None = None) -> None:
         self._clock = clock

@@ -19,7 +19,7 @@ _MOST = 32  # each costs two threads and one of the 128 inotify instances of a u
 
 
 class Watched(FileSystemEventHandler):
-    """One directory under events. `changed` tells whether anything happened in it since it was asked last."""
+    """A change flag for one watched directory: any event sets it, and only `changed` clears it."""
 
     def __init__(self) -> None:
         self._news = threading.Event()
@@ -36,7 +36,7 @@ class Watched(FileSystemEventHandler):
 
 
 class Watcher:
-    """The directories that one process has under events."""
+    """The inotify watches of one process: at most `_MOST`, and only on local disks."""
 
     def __init__(self) -> None:
         self._events: BaseObserver | None = None

@@ -63,7 +63,7 @@ def _own_token(root: Root) -> tuple[str, str]:
 
 
 class Authenticator:
-    """Judges requests by their headers."""
+    """Exchanges the token for a cookie, and checks the cookies of requests. Compares in constant time."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -23,13 +23,13 @@ class PackedPage:
 
 
 class Channel:
-    """`show` is called by the publisher alone, everything else by any thread."""
+    """One page's snapshot and its recent patches. Only the publisher calls `show`; any thread may call the rest."""
 
     def __init__(self, boot: str) -> None:
         self._boot = boot  # versions of another process are never ours
         self._news = threading.Condition()
         self._picture: Mapping[str, Any] = {}
-        self._version = 0  # 0: nothing is painted yet
+        self._version = 0  # 0: nothing is published yet
         self.of = 0.0  # when (UTC seconds) the picture's content was last seen, changed or not
         self._at = 0.0
         self._changes: deque[bytes] = deque(maxlen=_KEPT)
@@ -64,7 +64,7 @@ class Channel:
             self._news.notify_all()
 
     def whole(self, patience_s: float) -> PackedPage | None:
-        """The picture; None if none was painted in time. Packed at most once a version, whoever asks first."""
+        """The picture; None if none was published in time. Packed at most once a version, whoever asks first."""
         with self._news:
             self._news.wait_for(lambda: self._version or self._closed, patience_s)
             if not self._version:

@@ -11,7 +11,7 @@ _OLD_S, _OLD = 120.0, 240  # before them so many columns of so long each: eight 
 
 
 class NodeHistory:
-    """The columns of one run, as long as its nodes stay the same. Old ones are joined, the worst of each node counting."""
+    """One run's node statuses over time; reset when its nodes change. Old columns merge to the worst status."""
 
     def __init__(self) -> None:
         self._nodes: tuple[str, ...] = ()
@@ -19,7 +19,7 @@ class NodeHistory:
         self._old: OrderedDict[str, str] = OrderedDict()
 
     def add(self, shown: PollResult) -> None:
-        """One look. One without workers is a column without letters."""
+        """One poll. One without workers is a column without letters."""
         nodes, letters = worst_of_nodes(shown.observation, shown.verdict, shown.config)
         if nodes and nodes != self._nodes:
             self._nodes = nodes

@@ -29,7 +29,7 @@ _MOST = 64  # runs that are looked at, at once
 
 
 class DashboardPublisher:
-    """`channel` and `ticked` are for any thread."""
+    """Builds and publishes snapshots, only in its own thread. Any thread may call `channel` and `ticked`."""
 
     def __init__(self, root: Root, runs: Callable[[], Sequence[RunSeen]], say: Callable[[str], None]) -> None:
         self._root = root
@@ -56,7 +56,7 @@ class DashboardPublisher:
         self._wake.set()
 
     def channel(self, run: str) -> Channel | None:
-        """What is painted of this run, or of all runs; None: there is no such run, or too many are looked at."""
+        """What is published of this run, or of all runs; None: there is no such run, or too many are looked at."""
         with self._lock:
             found = self._channels.get(run)
             if found is None:

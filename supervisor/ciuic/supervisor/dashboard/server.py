@@ -56,7 +56,7 @@ class _File:
 
 
 class Server(ThreadingHTTPServer):
-    """Serving from now on. It closes the publisher with itself.
+    """The dashboard's HTTP server, with a limit on connections. It serves at once, and closes its publisher.
 
     Raises:
         OSError: the port is taken, or the address is not this machine's.
@@ -104,6 +104,8 @@ class Server(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
+    """Serves one connection. No file or run data is sent without a valid cookie."""
+
     server: Server
     protocol_version = "HTTP/1.1"
     server_version, sys_version = "ciuic", ""

@@ -36,7 +36,7 @@ def _row(seen: RunSeen) -> dict[str, Any]:
 
 
 class RunPageData:
-    """One run's picture; keeps what it has read."""
+    """Builds the snapshot of one run's page, reading its journal and metrics incrementally."""
 
     def __init__(self, run: RunDir, breathe: Callable[[], None]) -> None:
         self._run = run
@@ -54,7 +54,7 @@ class RunPageData:
         return self._curves.behind > 0
 
     def paint(self, seen: RunSeen) -> dict[str, Any]:
-        """The picture of this look.
+        """The picture of this poll.
 
         Raises:
             OSError: a file of the run cannot be read.

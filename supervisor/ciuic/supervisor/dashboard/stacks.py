@@ -15,7 +15,7 @@ _NODES, _GROUPS = 256, 24
 
 
 class Stacks:
-    """Keeps what it read until there is a newer failure or a stall."""
+    """The grouped stack traces of the latest failure or open stall. Read again only when that dump changes."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run

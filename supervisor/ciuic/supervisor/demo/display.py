@@ -25,7 +25,7 @@ _PLAIN_EVERY_S = 5.0
 
 
 class Display:
-    """One console in one language."""
+    """Prints the demo's progress, alerts and summary to one console, in one language."""
 
     def __init__(self, language: str) -> None:
         self.language = language

@@ -26,9 +26,9 @@ _LAG = 50  # other ranks are a few steps behind; a number far below means a new 
 
 
 class Progress:
-    """Counts different steps, however many ranks print them. Reads lower-case bytes.
+    """Counts the distinct training steps in lower-case log bytes, however many ranks print them.
 
-    `healthy`: those whose numbers are numbers. A step with a lost loss proves that the program lives, not that it learns.
+    `healthy`: those without a NaN or infinite loss or norm, which shows that a program runs, not that it learns.
     """
 
     def __init__(self) -> None:

@@ -179,7 +179,7 @@ def _archived(name: str, stream: IO[bytes], depth: int) -> Iterator[Source | Pro
 
 
 class _Raw(io.RawIOBase):
-    """Reads on through what is packed until it breaks off: half a log is better than none."""
+    """Reads a compressed stream. Damage after the first bytes counts as the end, so a truncated log is usable."""
 
     def __init__(self, inner: IO[bytes]) -> None:
         # One step at a time, so that what comes before the break is not lost with it.

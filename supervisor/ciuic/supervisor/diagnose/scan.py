@@ -78,7 +78,7 @@ def _gives_no_reason(entry: Entry) -> bool:
 
 
 class Scanner:
-    """Takes one log block by block, also while it is still being written.
+    """Matches one log against the catalogue, block by block and in order, also while it is being written.
 
     `keep_tail`: whether the last lines are wanted in the end. `mask` hides the secrets in every text that is kept.
     """

@@ -137,7 +137,7 @@ def _raised(traces: Iterable[_Open | None]) -> list[Raised]:
 
 
 class Tracebacks:
-    """Takes the lines that follow a traceback's header and gives back what was raised."""
+    """Reassembles tracebacks from interleaved lines into exceptions. At most one is open for each `Group`."""
 
     def __init__(self) -> None:
         self._open: dict[Group, _Open] = {}

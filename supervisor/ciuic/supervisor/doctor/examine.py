@@ -39,7 +39,7 @@ def examine(
 
 
 class _Probe:
-    """One probe at work. Its output goes to files: a full pipe would stop it."""
+    """One probe's subprocess. Its output goes to files, because a full pipe would block it."""
 
     def __init__(self, name: str, root: Path, recipe: Path | None, folder: Path) -> None:
         self._name, self._out, self._err = name, folder / f"{name}.json", folder / f"{name}.err"

@@ -1,6 +1,6 @@
 """The dead-man signal: a request every so often while the loop is healthy. Whoever waits for it alarms when it stops.
 
-CIUIC_PING_URL holds the address (healthchecks.io, Uptime Kuma, cronitor, …); it is a secret like a robot's key.
+CIUIC_PING_URL holds the address (healthchecks.io, Uptime Kuma, cronitor, …); it is a secret like a bot's key.
 """
 
 import threading
@@ -14,7 +14,7 @@ VARIABLE = "CIUIC_PING_URL"
 
 
 class Ping:
-    """Sends in a thread of its own: nobody's slowness delays the loop, and a loop that stands still sends nothing."""
+    """Sends the dead-man request in a thread, one at a time. Only `beat` starts one, so a stuck loop sends none."""
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ class _RunOutbox:
 
 
 class AlertDispatcher:
-    """Sends the alerts that runs have queued in their journals, and journals each try and its outcome.
+    """Sends the alerts that runs have queued. Each try is journalled before it is sent, and its outcome after.
 
     The keys are read from `environment` at each use. `say` receives log lines.
     """

@@ -24,7 +24,7 @@ logging.getLogger("urllib3").setLevel(logging.WARNING)
 
 @dataclass(frozen=True, kw_only=True)
 class AlertText:
-    """What a message says, whatever the robot: each adapter takes what its service can show."""
+    """The content of an alert, for any service. Each `Webhook` sends the parts that its service can show."""
 
     text: str
     mentions: tuple[str, ...] = ()
@@ -36,7 +36,7 @@ class AlertText:
 
 @dataclass(frozen=True, kw_only=True)
 class Answer:
-    """What came back. `errcode` None: the robot gave none, then `status` is the HTTP status, 0 for no HTTP at all."""
+    """What came back. `errcode` None: the bot gave none, then `status` is the HTTP status, 0 for no HTTP at all."""
 
     errcode: int | None
     status: int

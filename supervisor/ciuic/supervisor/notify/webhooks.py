@@ -44,7 +44,7 @@ def without_mentions(text: str) -> str:
 
 
 class Webhook(ABC):
-    """One robot's address, its key read from the environment. `repr` and every reason are free of the key."""
+    """A client of one webhook bot, with its key from the environment. No `repr` or reason contains the key."""
 
     def __init__(self, receiver: Receiver, environment: Mapping[str, str]) -> None:
         self.receiver = receiver
@@ -220,7 +220,7 @@ _ROBOTS: Mapping[str, type[Webhook]] = {
 
 
 def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Webhook:
-    """The receiver's robot with its key from the environment, which is read now and kept by the robot only."""
+    """The receiver's bot with its key from the environment, which is read now and kept by the bot only."""
     return _ROBOTS[receiver.service](receiver, environment)
 
 
@@ -242,7 +242,7 @@ def _from_query(value: str, name: str) -> str:
 
 
 def _errcode(code: str, message: str) -> Callable[[int, bytes], Answer]:
-    """Understands {code: 0, message: "ok"} in HTTP 200; anything else is not the robot's word."""
+    """Understands {code: 0, message: "ok"} in HTTP 200; anything else is not the bot's word."""
 
     def understand(status: int, data: bytes) -> Answer:
         try:

@@ -36,7 +36,7 @@ class Clocks:
 
 
 class Copier:
-    """The copies of one kind of one run. Whoever calls holds their lock."""
+    """Replicates one run's newest checkpoint to one kind of store, then prunes. The caller holds the lock."""
 
     def __init__(
         self, run: RunDir, kind: Kind, config: RunConfig, clocks: Clocks, guard: Callable[[], None]

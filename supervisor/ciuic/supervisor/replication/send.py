@@ -16,7 +16,10 @@ from ciuic.replicas.stream import ahead
 
 @dataclass(kw_only=True)
 class Sender:
-    """Sends to one place. `guard` raises when somebody else has taken over; `moved` is told of bytes that are through."""
+    """Uploads checkpoints to one store. The manifest is published last, after the shards are verified.
+
+    `guard` raises when another supervisor has taken over. `moved` receives the size of each finished piece.
+    """
 
     store: Store
     pace: Pace

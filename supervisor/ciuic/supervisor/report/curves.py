@@ -34,7 +34,7 @@ QUANTITIES = (
 )
 _BUCKETS = 1024
 _GROWS = 2  # newest files that may still grow
-_AT_ONCE = 8 << 20  # bytes in one look
+_AT_ONCE = 8 << 20  # bytes in one poll
 _CHANGES = 200
 
 
@@ -54,7 +54,7 @@ class Point:
 
 @dataclass(kw_only=True)
 class Curves:
-    """What the metrics say, bucket by bucket (its number times `width` is its first step).
+    """A run's metrics, downsampled into buckets. A bucket's number times `width` is its first step.
 
     `undone`: losses of steps that a later generation did again. `broken`: buckets with a loss that was not finite.
     `changes`: (step, reason) of the newest changes of the batch plan. `rows` counts the steps of the lineage, `reached` is the last of them.

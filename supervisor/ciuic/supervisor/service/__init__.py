@@ -1,1 +1,1 @@
-"""The daemon: its reconcile loop, leader election, metrics endpoint and client."""
+"""The daemon: its reconcile loop, metrics endpoint and client, and its start by systemd, cron or a command."""

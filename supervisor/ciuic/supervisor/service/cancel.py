@@ -121,7 +121,7 @@ class _Jobs:
         return self.live
 
     def signal(self) -> None:
-        """Signal what the last look found, unless that was done a moment ago."""
+        """Signal what the last poll found, unless that was done a moment ago."""
         reachable = any(item.pids or item.joined or (item.slurm and not item.doubt) for item in self.live)
         if reachable and time.monotonic() - self._signalled_at >= _REPEAT_S:
             self._signalled_at = time.monotonic()
@@ -146,7 +146,7 @@ class _Jobs:
 
 
 class _Fallback:
-    """Called while the request is unanswered, since the supervisor may be stuck or unable to write."""
+    """Ends the jobs itself if a cancel request stays unanswered: the supervisor may be stuck or unable to write."""
 
     def __init__(self, root: Root, request: str, jobs: _Jobs, wait_s: float) -> None:
         self._root, self._request, self._jobs = root, request, jobs

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _DISCOVER_S = 1.0
 _IDLE_S = 0.5  # the counter of the leadership moves at least so often
 _ONCE_LIMIT_S = 120.0
-_READY_S = 60.0  # a run whose first look is not done by then does not keep the others waiting
+_READY_S = 60.0  # a run whose first poll is not done by then does not keep the others waiting
 _GC_OBJECTS = 200_000
 _PATIENCE_S = 1.0  # a round that takes longer keeps nobody waiting
 _TELL_LATE_S = 5.0
@@ -49,7 +49,7 @@ _PROBED_NODES = 1024  # of all runs; from here on, polling is load enough for th
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """`once`: one complete look at every run, what is due done, and out. `until_done`: out when all runs are final.
+    """`once`: one complete poll of every run, what is due done, and out. `until_done`: out when all runs are final.
 
     `ping_s`: seconds between two signs of life, where CIUIC_PING_URL names somebody who waits for them.
     `metrics_port`: where /metrics is served on this host; 0: nowhere. `page`: where the live page is; None: nowhere.
@@ -71,7 +71,7 @@ class Clocks:
 
 
 class Daemon:
-    """One supervisor at work. `say` takes the lines of the log."""
+    """The supervisor's main loop over a root's runs. Each pass first checks leadership. `say` gets log lines."""
 
     def __init__(
         self,
@@ -210,7 +210,7 @@ class Daemon:
                 self._services.say(Message("daemon.blocked", run=name, seconds=now - since))
 
     def _tell(self, elapsed_s: float) -> None:
-        """How we are; ready once every run had a complete look (one that cannot have it does not keep us for long)."""
+        """How we are; ready once every run had a complete poll (one that cannot have it does not keep us for long)."""
         runs = self._runs.values()
         active = sum(supervision.active for supervision in runs)
         broken = sorted(name for name, supervision in self._runs.items() if supervision.broken)

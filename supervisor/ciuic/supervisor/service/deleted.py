@@ -19,7 +19,7 @@ _POLL_S = 1.0
 
 
 class DeletedRuns:
-    """Their alerts, which are queued in memory as there is no journal any more."""
+    """Alerts about deleted runs whose job still runs. Each stays in memory until its outbox is empty."""
 
     def __init__(
         self, alerts: AlertDispatcher, clock: Callable[[], float], say: Callable[[str], None]

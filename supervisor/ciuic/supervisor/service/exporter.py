@@ -32,7 +32,7 @@ _RECOVERY_S = (1, 2.5, 5, 10, 30, 60, 120, 300, 900, 3600, 14_400)
 
 
 class Exporter:
-    """Serves /metrics. The daemon says when it has made a round; what the runs are is read when somebody asks."""
+    """Serves /metrics. The daemon reports the duration of each pass; run states are read at each scrape."""
 
     def __init__(self, runs: Callable[[], Sequence[RunSeen]], version: str, root: Root | None = None) -> None:
         self._registry = CollectorRegistry()

@@ -44,7 +44,7 @@ _RESTART_S = (2.0, 60.0)  # after its exit: at first, and at most
 
 
 class ForegroundSupervisor:
-    """The command's side: keeps that process alive while the root has no other supervisor."""
+    """Keeps one supervisor process alive for a waiting command, while the root has no other supervisor."""
 
     def __init__(self, run: RunDir) -> None:
         self._run, self._root = run, supervisor_root(run)
@@ -110,7 +110,7 @@ class ForegroundSupervisor:
 
 
 class _ForegroundDaemon(Daemon):
-    """Ends when its run is at rest, or when another supervisor waits for the root."""
+    """A daemon that exits when its run is at rest, or when another supervisor waits for the root."""
 
     def __init__(self, run: RunDir, leadership: AnyLeadership, say: Callable[[str], None]) -> None:
         super().__init__(supervisor_root(run), leadership, Options(), say)

@@ -36,7 +36,7 @@ class _Outage:
 
 
 class DiskWatch:
-    """One run's disk. `clock`: UTC seconds."""
+    """Probes a run's disk. While it is unwritable, observes and alerts but never acts. `clock`: UTC seconds."""
 
     def __init__(
         self, run: RunDir, alerts: AlertDispatcher, clock: Callable[[], float], monotonic: Callable[[], float]

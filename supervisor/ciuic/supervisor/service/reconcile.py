@@ -85,7 +85,7 @@ _STORM_REASONS = frozenset({"policy.storm_delay", "policy.storm_busy"})
 
 @dataclass(frozen=True, kw_only=True)
 class SharedServices:
-    """What all runs of one supervisor share. `clock`: UTC seconds; `monotonic`: this process's own clock."""
+    """The services that all runs of one supervisor share. `clock`: UTC seconds; `monotonic`: this process's."""
 
     leadership: AnyLeadership
     queues: Queues
@@ -119,7 +119,7 @@ class _Managed:
 
 
 class RunReconciler:
-    """Supervises one run, and holds its lock while there is work to do. `tick` is next due at `due_at` (monotonic)."""
+    """Reconciles one run, and acts on it only while it holds its lock. `tick` is due at `due_at` (monotonic)."""
 
     def __init__(self, run: RunDir, services: SharedServices) -> None:
         self.run = run

@@ -11,9 +11,9 @@ from typing import Self
 
 
 class StopSignal:
-    """`asked` turns true; `wait` ends at once then. Afterwards the signals mean what they meant before.
+    """Turns SIGTERM and SIGINT into `asked`, which stays true and ends `wait`. Restores the handlers on exit.
 
-    `reload`: whether SIGHUP is a wish too. It is where systemd sends it; from a closed terminal it is ignored.
+    `reload`: whether SIGHUP requests a reload, as under systemd. Otherwise it is ignored, as from a closed terminal.
     """
 
     def __init__(self, *, reload: bool = False) -> None:

@@ -46,7 +46,10 @@ def ran_here(process: JobRecord | Holder | None) -> bool:
 
 
 class Takeover:
-    """`host`: where the run may still be in use, or empty. `alive`: that is certain, and not only being checked."""
+    """Checks whether a run is still in use on another machine, and records the end of what has died there.
+
+    `host`: where it may still be in use, or empty. `alive`: that is certain, and not only being checked.
+    """
 
     def __init__(self, run: RunDir) -> None:
         self.host, self.alive = "", False

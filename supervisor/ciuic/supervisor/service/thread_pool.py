@@ -14,7 +14,7 @@ _MOST_LATE = 64  # threads that may hang at once; then the supervisor itself wai
 
 
 class Turn:
-    """Held by one thread at a time, and taken away from one that hangs."""
+    """The lock on what runs share. One thread holds it at a time; it can be taken from one that hangs."""
 
     def __init__(self) -> None:
         self._free = threading.Condition()
@@ -49,7 +49,7 @@ class _Round:
 
 
 class RoundPool:
-    """`run` does a run's round; a run whose last round has not come back is passed over."""
+    """Runs reconcile iterations in threads, at most one per run. One that blocks is left to finish on its own."""
 
     def __init__(self, turn: Turn, patience_s: float) -> None:
         self._turn = turn

@@ -7,9 +7,9 @@ from ciuic.supervisor.simulate.observations import number_of
 
 
 class Cluster:
-    """Nodes by name. `size` 0: there is always another node, as in a partition much larger than the job.
+    """The simulated nodes, by name: which are in repair, and which a new job gets.
 
-    `share`: at most so much of the partition may be excluded.
+    `size` 0: unlimited, like a partition much larger than the job. `share`: the most of it that may be excluded.
     """
 
     def __init__(self, size: int, share: float = 1.0) -> None:
@@ -53,7 +53,7 @@ class Cluster:
         return tuple(sorted(chosen, key=number_of)), missing[-1][0] - now
 
     def _left_out(self, wanted: int, exclude: tuple[str, ...]) -> frozenset[str]:
-        """What the shell keeps of an exclusion: never so much that the job cannot start."""
+        """What `ActionExecutor` keeps of an exclusion: never so much that the job cannot start."""
         if not self._size:
             return frozenset(exclude)
         known = frozenset(f"n{number}" for number in range(self._size))

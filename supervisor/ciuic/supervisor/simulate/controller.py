@@ -23,7 +23,7 @@ _KEPT_FAULTS = 100
 
 
 class SimulatedSupervisor:
-    """Journal and decisions. `journal` keeps every event when asked to; decisions need only the history."""
+    """Runs the real judge and policy on a history in memory. `journal` holds the events only with `keep`."""
 
     def __init__(self, config: RunConfig, *, keep: bool) -> None:
         self.config, self._keep, self._count = config, keep, 0

@@ -15,7 +15,7 @@ _NEVER_S = 1e6
 def notice_s(
     kind: Kind, config: RunConfig, history: History, usual_s: float, *, alone: bool, step: int = 2
 ) -> float:
-    """Youngest age (s) of this fault at which a look at it is a failure. What beat and tick add is not in it.
+    """Youngest age (s) of this fault at which a poll of it is a failure. What beat and tick add is not in it.
 
     `history` stands where the run trains; `alone`: the job has one node, so that no other's beat tells its
     silence from a silent file system.

@@ -60,7 +60,7 @@ class Fault:
 
 
 class Faults:
-    """The faults of one replica."""
+    """Draws the times, kinds and nodes of one replica's faults."""
 
     def __init__(self, scenario: Scenario, streams: Streams) -> None:
         self._scenario, self._streams = scenario, streams

@@ -51,7 +51,7 @@ def segment(length: float, interval: float, stall: float, lag: float) -> Segment
 
 @dataclass(kw_only=True)
 class Ledger:
-    """`useful_s` and `lost_s` add up to the elapsed time."""
+    """The time account of one replica. `useful_s` and `lost_s` add up to the elapsed time."""
 
     useful_s: float = 0.0
     lost_s: dict[Loss, float] = field(default_factory=lambda: dict.fromkeys(Loss, 0.0))

@@ -26,7 +26,10 @@ class Snapshot:
 
 
 class MemoryTier:
-    """`disk_s`: the work in the newest checkpoint. `rollbacks`: the resumes that had to go back to one."""
+    """The snapshots and the newest checkpoint of a simulated run. It never resumes from before the checkpoint.
+
+    `disk_s`: the work in that checkpoint. `rollbacks`: the resumes that had to go back to one.
+    """
 
     def __init__(self, scenario: Scenario, costs: MemoryCosts) -> None:
         self.costs, self._scenario, self._wanted = costs, scenario, scenario.config.checkpoint

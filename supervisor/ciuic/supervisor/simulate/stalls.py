@@ -24,7 +24,10 @@ class Outcome:
 
 
 class Stalls:
-    """`due_in_s`: training time until the next one. `usual_s`: the longest wait that the agents have seen end."""
+    """Draws harmless stalls, and asks the real judge whether each one is waited for.
+
+    `due_in_s`: training time until the next one. `usual_s`: the longest wait that the agents have seen end.
+    """
 
     def __init__(self, scenario: Scenario, streams: Streams, pilot: SimulatedSupervisor) -> None:
         self._scenario, self._streams, self._pilot = scenario, streams, pilot

@@ -65,7 +65,7 @@ class Counts:
 
 
 class SimulatedCluster:
-    """One replica. `run` once."""
+    """Simulates one replica; call `run` once. Each advance of `now` is booked in `ledger`."""
 
     def __init__(
         self, scenario: Scenario, seed: int, turn: float = 0.0, *, keep_journal: bool = False

@@ -20,7 +20,7 @@ from ciuic.supervisor.core.policy.guards import judged
 from ciuic.supervisor.view.last_poll import PollResult
 from ciuic.supervisor.view.load import Reading
 
-# What a look tells by itself. That a run recovers, or has failed for good, is only true once somebody acts on it.
+# What a poll tells by itself. That a run recovers, or has failed for good, is only true once somebody acts on it.
 _SEEN = frozenset({RunState.STARTING, RunState.RUNNING, RunState.UNKNOWN, RunState.COMPLETED})
 
 
@@ -50,7 +50,7 @@ def snapshot(reading: Reading, now: float, *, supervised: bool = False) -> PollR
 def state_seen(
     history: History, observation: Observation, verdict: Verdict, config: RunConfig, now: float
 ) -> RunState | None:
-    """The state that this look shows, whatever was recorded; None: it shows no other."""
+    """The state that this poll shows, whatever was recorded; None: it shows no other."""
     known = with_failure(history, observation, verdict, now)
     if known.state.final:
         return None
@@ -74,7 +74,7 @@ def with_failure(history: History, observation: Observation, verdict: Verdict, n
 
 
 def _unrecorded(history: History, shown: PollResult) -> tuple[Event, ...]:
-    """The events that a supervisor would record for this look, as far as the agents tell when they happened."""
+    """The events that a supervisor would record for this poll, as far as the agents tell when they happened."""
     observation, verdict, now = shown.observation, shown.verdict, shown.at
     found: list[Event] = []
 

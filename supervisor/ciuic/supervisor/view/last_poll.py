@@ -12,9 +12,9 @@ from ciuic.supervisor.core.model.verdict import Verdict
 
 @dataclass(frozen=True, kw_only=True)
 class PollResult:
-    """One round's look at a run, what it means, and what was decided on it. `at`: UTC seconds.
+    """The result of one poll of a run: observation, verdict and decided actions. `at`: UTC seconds.
 
-    `state`: what the look shows where no supervisor records the run's state; None: the recorded one is true.
+    `state`: the observed state, where no supervisor records one; None: the recorded one is true.
     `logged_step`: the last step in the metrics, read only when nothing else shows progress.
     """
 
@@ -56,5 +56,5 @@ class RunSeen:
 
     @property
     def seen_at(self) -> float | None:
-        """UTC seconds of the look."""
+        """UTC seconds of the poll."""
         return self.shown.at if self.shown else None

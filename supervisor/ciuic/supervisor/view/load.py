@@ -62,7 +62,7 @@ def read(
     slurm: QueryDeadline | None,
     observer: Observer | None = None,
 ) -> Reading:
-    """Look once. Without `slurm` only at files: of a job that is not recorded as ended the state is unknown.
+    """Poll once. Without `slurm` only the files: of a job that is not recorded as ended the state is unknown.
 
     With one `slurm` for many runs the queue is asked once for all.
     An `observer` that has looked before knows for how long a beat has stood still.
@@ -119,7 +119,7 @@ def observe(
         verdict = replace(verdict, reason=join([verdict.reason, Message("view.by_file_time")]))
     doubtful = {VerdictKind.HEALTHY, VerdictKind.STARTING, VerdictKind.UNKNOWN}
     if verdict.kind in doubtful and not lost and all_left(observation):
-        # A daemon sees their beats stand still; one look cannot.
+        # A daemon sees their beats stand still; one poll cannot.
         verdict = Verdict(kind=VerdictKind.UNKNOWN, reason=Message("view.agents_exited"))
     progress = observation.workers or step_of(history, observation)
     return Reading(
@@ -142,7 +142,7 @@ def _stepped(observation: Observation) -> bool:
 def aged_by_files(run: RunDir, observation: Observation, config: RunConfig, now: float) -> Observation:
     """Beats that were not seen to move are as old as their files say.
 
-    For people only: one look cannot see a beat move, and an old beat is no sign of life. The time of a file may be
+    For people only: one poll cannot see a beat move, and an old beat is no sign of life. The time of a file may be
     another host's, so that no action may rest on it (rule 7); of one that lies far ahead the age is as doubtful.
     A lock does not make a beat recent either: a frozen agent holds its own.
     """

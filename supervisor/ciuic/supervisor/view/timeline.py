@@ -128,7 +128,7 @@ def _exit_was_requested(body: ev.AttemptEnded, history: History) -> bool:
 
 @dataclass
 class _Suspensions:
-    """Suspensions with nothing between them, of which gang scheduling causes one a minute."""
+    """Merges consecutive suspensions into one line; gang scheduling causes one a minute."""
 
     first_line: int | None = None
     count: int = 0

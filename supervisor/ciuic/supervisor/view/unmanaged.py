@@ -30,7 +30,7 @@ _HUNG_S = 3.0  # a slower read continues in the background
 def shown_by_files(
     run: RunDir, now: float, monotonic: float, observer: Observer | None = None
 ) -> PollResult | None:
-    """None if they cannot be read. `observer` keeps what one look cannot show."""
+    """None if they cannot be read. `observer` keeps what one poll cannot show."""
     try:
         seen = read(run, now, monotonic, slurm=None, observer=observer)
     except (OSError, ValueError):
@@ -40,6 +40,8 @@ def shown_by_files(
 
 @dataclass(kw_only=True)
 class _Cached:
+    """The last reading of one run's files, with its time and cost."""
+
     seen: RunSeen
     read_at: float = -math.inf  # monotonic; infinite while the read is in progress
     cost_s: float = 0.0
@@ -61,7 +63,7 @@ class _Cached:
 
 
 class Refresher:
-    """Keeps these snapshots current: checkpoints are deleted after a run has finished, too. Thread-safe."""
+    """Rereads the runs that the loop does not poll: even finished ones lose checkpoints. Thread-safe."""
 
     def __init__(self, root: Root) -> None:
         self._root = root

@@ -7,7 +7,7 @@ import torch
 
 
 class Clock:
-    """Called around each pass; on a CPU the passes are done when the call returns."""
+    """Times forward and backward passes on a CPU, where they are synchronous. Each pass needs three marks."""
 
     def __init__(self) -> None:
         self._marks: list[Any] = []
@@ -28,7 +28,7 @@ class Clock:
 
 
 class CudaClock(Clock):
-    """The same on the device's own time line, without waiting for it in mid-step."""
+    """Times the passes with CUDA events. Only `take` waits for the device."""
 
     def mark(self) -> None:
         """As in `Clock`."""

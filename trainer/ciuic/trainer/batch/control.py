@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 
 class BatchControl:
-    """The plan of the coming step. The same on all ranks: all see the same figures and decide alike."""
+    """Chooses the batch plan of each step. It is the same on all ranks, which decide from the same metrics."""
 
     def __init__(
         self,

@@ -66,14 +66,14 @@ def _host_memory() -> float | None:
 
 
 class Nvml(Gauge):
-    """The figures that the node agent writes into the worker's page."""
+    """Reads the GPU metrics that the node agent writes into the progress record, each sample only once."""
 
     def __init__(self, page: ProgressRecord) -> None:
         self._page = page
         self._last = -1
 
     def read(self, *, worked_s: float, seconds: float) -> Figures:  # noqa: ARG002 - the protocol
-        """The newest figures, each only once: one look of the driver is one measurement."""
+        """The newest figures, each only once: one poll of the driver is one measurement."""
         found = self._page.device()
         number = found.get("sample", -1)
         if number == self._last:
@@ -83,7 +83,7 @@ class Nvml(Gauge):
 
 
 class Prometheus(Gauge):
-    """Mean utilisation and highest memory over all series that the two queries give. A thread asks, every 5 s."""
+    """Queries mean utilisation and highest memory over all series, in a thread every 5 s. A sample is read once."""
 
     def __init__(self, wanted: Batch) -> None:
         self._url = wanted.prometheus_url.rstrip("/") + "/api/v1/query"

@@ -41,7 +41,7 @@ _TAIL_BYTES = 8 << 20  # of the first pass's metrics: about 15,000 steps
 
 
 class ResumeCheck:
-    """One rank's. `data`: a checksum of the data's indexes."""
+    """Checks one rank's resumed state against the saved one. `data`: a checksum of the data's indexes."""
 
     def __init__(self, config: RunConfig, worker: Worker, ranks: Ranks, engine: Any, data: int) -> None:
         self._config, self._worker, self._ranks, self._engine = config, worker, ranks, engine

@@ -19,7 +19,7 @@ _COSTS = 8  # the median of so many saves is what one costs
 
 
 class SaveSchedule:
-    """The rhythm of saves. Steps are counted alike on all ranks; time is rank 0's, whose wish counts for all."""
+    """Decides when a save is due. All ranks count steps alike; only rank 0's clock counts, for all of them."""
 
     def __init__(self, wanted: Checkpoint, failures: Failures | None, *, clock: Callable[[], float]) -> None:
         """`failures`: this run's up to now; None on the ranks that do not decide."""

@@ -9,7 +9,7 @@ from ciuic_hook.shared.saves.ledger import JUMPS, EntryReader, Kind, LedgerEntry
 
 
 class Jumps:
-    """On rank 0."""
+    """Detects jumps of the loss on rank 0, and records the last checkpoint before each."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker, self._directory = worker, worker.run.path / JUMPS

@@ -49,7 +49,7 @@ from ciuic_hook.shared.training.global_generators import random_state, set_rando
 
 log = logging.getLogger(__name__)
 
-_LOOK_S = 0.2  # between two looks at a writer that is waited for
+_LOOK_S = 0.2  # between two polls of a writer that is waited for
 
 
 class Kept(Protocol):
@@ -73,7 +73,7 @@ class Saved:
 
 
 class Checkpoints:
-    """The checkpoints that this generation writes and the one that it starts from."""
+    """Saves this generation's checkpoints and loads its resume point. At most one save is in flight."""
 
     def __init__(self, config: RunConfig, worker: Worker, ranks: Ranks, page: ProgressRecord) -> None:
         self._config = config
@@ -160,7 +160,7 @@ class Checkpoints:
         With `must` it is on disk when this returns, and an error is raised whatever the policy.
 
         Raises:
-            SaveError, RefusedError: see `look`; of this save or of the one before.
+            SaveError, RefusedError: see `poll`; of this save or of the one before.
         """
         started = time.perf_counter()
         self._phase, self._step = Phase.SAVE, progress.step

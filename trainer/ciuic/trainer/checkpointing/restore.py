@@ -28,10 +28,10 @@ _Found = Checkpoint | Located | None
 
 
 class ReplicaRestore:
-    """Rank 0's way to the copies. `team`: the ranks that share the reading.
+    """Restores a checkpoint from a replica on rank 0, only if the local ones are missing, damaged or older.
 
-    `restored_from`: the place whose copy was brought back, "" as long as none was. `why_not`: what kept it from that,
-    for a refusal's text.
+    `team`: the ranks that share the reading. `restored_from`: the store that it came from, or "".
+    `why_not`: what prevented a restore, for a refusal's text.
     """
 
     def __init__(self, config: RunConfig, worker: Worker, team: SharedReads) -> None:

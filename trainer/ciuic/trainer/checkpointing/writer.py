@@ -37,7 +37,7 @@ class Content:
 
 
 class ShardWriter(TorchCheckpointEngine):  # type: ignore[misc]
-    """Collects what one rank saves, as copies when it is written in the background; then writes it with checksums."""
+    """Collects one rank's files (copies, for a background save) and writes them. `write` returns any error."""
 
     def __init__(self, device: torch.device, moved: Callable[[], None], *, copies: bool) -> None:
         super().__init__()

@@ -34,7 +34,7 @@ class Window:
 
 
 class Batches:
-    """Reads this rank's samples of a step, those of the next step already while this one is computed."""
+    """Reads this rank's samples of a step, and prefetches those of the next. Only one read runs at a time."""
 
     def __init__(self, reader: Reader, sampler: Sampler, *, rank: int, device: torch.device) -> None:
         """`device`: where the samples go from here."""

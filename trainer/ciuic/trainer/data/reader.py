@@ -34,7 +34,7 @@ def read_index(source: Source) -> tuple[dict[str, Any], bytes]:
 
 
 class ShardReader:
-    """Bytes of shards, whichever copy is there. A copy that is wrong or unreadable is passed over, at any time."""
+    """Reads shard bytes from the staged copy, or from the source whenever that copy is missing or bad."""
 
     def __init__(self, source: Source, staged_at: Path | None) -> None:
         self._source, self._staged_at = source, staged_at

@@ -31,7 +31,7 @@ def preferred_kernels(device: torch.device) -> AbstractContextManager[Any]:
 def separate_records() -> AbstractContextManager[Any]:
     """Around a forward pass: attention does not cross a place where the position ids restart at 0.
 
-    transformers builds the mask, unless the model uses the kernel in `_varlen`. Its own search for the boundaries is
+    transformers builds the mask, unless the model uses the kernel in `varlen`. Its own search for the boundaries is
     replaced because it waits for the device.
     """
     return replaced(masking_utils, find_packed_sequence_indices=lambda positions: (positions == 0).cumsum(-1))

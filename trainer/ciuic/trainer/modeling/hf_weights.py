@@ -44,7 +44,7 @@ def failing_together(ranks: Channel) -> Iterator[None]:
 
 
 class Published:
-    """The tensors of a directory. Nothing is read but their names and shapes until a weight is filled.
+    """Reads Hugging Face weights from a directory: only their names and shapes, until values are needed.
 
     With `ranks`, all of them must construct it and call `check` and `fill` in the same order.
     """

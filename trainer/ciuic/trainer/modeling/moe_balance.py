@@ -39,7 +39,7 @@ def load_of(counts: list[list[int]]) -> Load:
 
 
 class Routers:
-    """The routers of a network. Nothing here waits for the device but `settle`, once a step."""
+    """Counts and balances the expert load of a model's routers. Only `settle` waits for the device, once a step."""
 
     def __init__(self, model: torch.nn.Module, wanted: Model, device: torch.device) -> None:
         """Watch the routers of this network, if it has any.

@@ -39,7 +39,7 @@ class IndexerPass:
 
 
 class Indexers:
-    """The indexers of a network; none in one of another family."""
+    """Computes the loss of a model's sparse-attention indexers, if any. Only passes within `watching` count."""
 
     def __init__(self, model: torch.nn.Module, wanted: Model) -> None:
         """Watch the sparse attention of this network, if it has any."""

@@ -27,7 +27,7 @@ class _View:
 
 
 class _SavedWeights:
-    """The hooks of one model. They depend on addresses, so the compiler must not trace them."""
+    """Hooks that make autograd save references to ZeRO 3 weights. They use addresses, so must not be compiled."""
 
     def __init__(self) -> None:
         self._scope = ExitStack()

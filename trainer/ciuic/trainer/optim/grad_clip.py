@@ -20,7 +20,7 @@ HUGE = 1e15  # counts as infinite: a flipped exponent bit gives such values, and
 
 @dataclass
 class UpdateMonitor:
-    """What is looked at around an update.
+    """Decides from the gradient norm whether an update may happen, and holds the results of the checks.
 
     `limit` gives the largest norm of the coming step's gradient; `spike` is the norm that went beyond it (0: none did).
     `sound` is false when this rank's weights are not finite after the step that `last` names. `clipping` is the largest norm that

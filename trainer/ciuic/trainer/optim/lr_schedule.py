@@ -9,7 +9,7 @@ from ciuic.trainer.optim.param_groups import Group
 
 
 class Rates:
-    """The rates of one run. The only state is how far adaptive annealing has come; checkpoints keep it."""
+    """Sets each step's learning rates. Its only state, the progress of adaptive annealing, is checkpointed."""
 
     def __init__(self, course: LrSchedule, groups: Sequence[Group]) -> None:
         self._course = course

@@ -32,7 +32,7 @@ class Layout(StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """One group of the optimizer. `rate` counts the groups of `ciuic.config.schedule.Course`. `muon`: not by AdamW.
+    """One group of the optimizer. `rate` counts the groups of `ciuic.config.schedule.LrSchedule`. `muon`: not by AdamW.
 
     `experts` names the ranks that have the same of the experts, as DeepSpeed calls them; "": all ranks have the same.
     """

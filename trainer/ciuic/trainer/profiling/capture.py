@@ -21,7 +21,7 @@ _LAST_S = 60.0
 
 
 class Profiler:
-    """Called by every rank between two steps. All know of every profile, so that all agree on which steps it has."""
+    """Records profiles. Every rank calls it between steps and knows every profile, so all agree on its steps."""
 
     def __init__(
         self, wanted: Profile, worker: Worker, page: ProgressRecord, network: Any, size: int

@@ -11,9 +11,9 @@ _NAMES = {"self_attn": "attention", "mlp": "dense", "embed_tokens": "embedding",
 
 
 class Parts:
-    """Ranges from now until `close`. A part is named in its forward pass; the trace tells its backward pass by that.
+    """Marks the parts of a model as profiler ranges, until `close`. Only forward passes are marked.
 
-    Layers that are compiled are left alone: a hook inside them would have them compiled anew.
+    The trace links backward passes to them. Compiled layers get no hooks inside, which would recompile them.
     """
 
     def __init__(self, network: Any) -> None:

@@ -10,7 +10,7 @@ log = logging.getLogger(__name__)
 
 
 class Orders:
-    """Which orders are new. Each id is carried out once; ranks without orders simply never want anything."""
+    """Reads commands and live settings from the progress record. Each command id is handled only once."""
 
     def __init__(self, page: ProgressRecord) -> None:
         self._page = page
@@ -18,7 +18,7 @@ class Orders:
         self._done: set[str] = set()
         self._hot: Mapping[str, Any] = {}
         self._save = False
-        self.profiles: list[dict[str, Any]] = []  # as of the last look; the reader empties it
+        self.profiles: list[dict[str, Any]] = []  # as of the last poll; the reader empties it
 
     def checkpoint_wanted(self) -> bool:
         """Whether an order to save now has come since the last call. One load when nothing has come."""

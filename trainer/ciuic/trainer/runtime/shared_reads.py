@@ -34,7 +34,7 @@ class _Finished:
 
 
 class SharedReads:
-    """All ranks. Each calls `lead`; only the work that it runs on rank 0 calls `on_all` and `on_leader`."""
+    """Splits long reads among the ranks. All call `lead`; only its work on rank 0 calls `on_all` or `on_leader`."""
 
     def __init__(self, ranks: Channel, page: ProgressRecord) -> None:
         self.member = Member(rank=ranks.rank, size=ranks.size, moved=self._count)

@@ -16,7 +16,7 @@ _LAST_S = 30.0  # for what is left when the training is over
 
 
 class Tracking:
-    """The trackers of this generation: on rank 0, from the step at which it resumed."""
+    """Sends this generation's metrics to the trackers, on rank 0, from the step at which it resumed."""
 
     def __init__(
         self, run: RunDir, wanted: Trackers, *, attempt: int, generation: int, resumed_at: int

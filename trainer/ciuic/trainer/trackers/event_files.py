@@ -22,7 +22,7 @@ _FLUSH_S = 5.0
 
 
 class Curves:
-    """The event file of this generation. Without the package, or when its file system refuses, it writes nothing."""
+    """Writes this generation's TensorBoard event file. After a file system error it writes nothing more."""
 
     def __init__(self, path: Path, *, first_step: int) -> None:
         self._records: Any = None

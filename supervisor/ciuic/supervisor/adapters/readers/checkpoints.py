@@ -24,7 +24,7 @@ _RECHECK_SHARE = 0.002  # of the time: a checkpoint with thousands of shards is 
 
 
 class ResumeReader:
-    """(attempt, generation) → step at which it resumed. A record is created once and never changes."""
+    """Reads the step at which each (attempt, generation) resumed. Records never change, so they are cached."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
@@ -35,7 +35,7 @@ class ResumeReader:
         self._read: set[Path] = set()
 
     def poll(self, attempt: int) -> dict[tuple[int, int], int]:
-        """All records. After the first look only the newest attempt can have new ones."""
+        """All records. After the first poll only the newest attempt can have new ones."""
         pattern = "*" if self._first else self._run.attempt(attempt).path.name
         for path in self._run.attempts.glob(f"{pattern}/resume-g*.json"):
             key = (int(path.parent.name), int(path.stem.removeprefix("resume-g")))
@@ -70,7 +70,7 @@ class ResumeReader:
 
 
 class CheckpointReader:
-    """Shallow check of the newest checkpoints. Results expire: a shard can be lost while its manifest stays."""
+    """Finds the newest valid checkpoints by a shallow check. Results expire, because a shard can be lost later."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run

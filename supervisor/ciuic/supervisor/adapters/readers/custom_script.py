@@ -21,7 +21,7 @@ _OLDER = 4
 
 
 class ForeignProgram:
-    """Remembers, from look to look, what our own trainer would have written down."""
+    """Infers a custom script's resume steps and checkpoints from polls. A resume step, once found, is fixed."""
 
     def __init__(self, run: Path) -> None:
         self._run = run
@@ -52,9 +52,9 @@ class ForeignProgram:
     def checkpoint(
         self, settings: Settings, at: _At, *, written: bool, workdir: str = ""
     ) -> CheckpointReading | None:
-        """Among those that did not change between two looks, the one with the highest step, or else the newest.
+        """Among those that did not change between two polls, the one with the highest step, or else the newest.
 
-        The first look takes all, and so does one after which nobody writes any more (`written`): what a program saved
+        The first poll takes all, and so does one after which nobody writes any more (`written`): what a program saved
         in its last moment counts when its end does.
         """
         first, self._first = self._first or written, False

@@ -16,7 +16,7 @@ from ciuic.system.masking import masker
 
 
 class FlushProgress:
-    """The flush of one run, on the observer's clock."""
+    """Measures how long one run's flush has made no progress, on the observer's clock."""
 
     def __init__(self) -> None:
         self._seen: object = None

@@ -11,7 +11,10 @@ from ciuic.formats.protocol.exits import read_exits
 
 
 class KillProbe:
-    """SIGKILL counts at once. Any other error may be about to end more ranks, and its verdict should name them all."""
+    """Detects killed workers between polls, at most once per generation.
+
+    SIGKILL counts at once. Any other error may be about to end more ranks, and its verdict should name them all.
+    """
 
     def __init__(self, run: RunDir) -> None:
         self._run = run

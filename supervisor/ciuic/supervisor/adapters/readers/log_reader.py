@@ -36,6 +36,8 @@ _NO_LINE = frozenset({Tier.NOISE, Tier.SUCCESS, Tier.EXIT})
 
 @dataclass(kw_only=True)
 class _Log:
+    """One followed log and its scanner. Nothing more is read until `unscanned` is empty."""
+
     tail: Tail
     scanner: Scanner
     unscanned: bytes = b""
@@ -58,7 +60,7 @@ class _Log:
 
 
 class LogReader:
-    """The logs of the newest attempt, tick after tick."""
+    """Follows the logs of the newest attempt. Each poll reads a bounded number of files and bytes."""
 
     def __init__(self, watcher: "Watcher") -> None:
         self._watcher = watcher

@@ -15,7 +15,7 @@ _FILES = 8
 
 
 class CurveReader:
-    """Keeps the fold of one run's rows, and where in which file it stands."""
+    """Reads one run's new metric rows into a `Curve`, oldest generation first."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run

@@ -5,7 +5,7 @@ from ciuic.config.memory.estimate import ModelFacts, read_model_facts
 
 
 class ModelFactsReader:
-    """Reads once for each configuration, and only for runs that set `job.min_nodes`."""
+    """Reads the model's facts, once per configuration and only for runs that set `job.min_nodes`."""
 
     def __init__(self) -> None:
         self._config: RunConfig | None = None

@@ -73,7 +73,7 @@ class _LastHeartbeat:
 
 
 class Observer:
-    """Looks at one run, tick after tick."""
+    """Builds an `Observation` of one run at each poll. After a long gap between polls, its timers restart."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Observer:
         self._running_since: float | None = None
         self._exits_since: float | None = None
         self._looked_at: float | None = None
-        self._awake = False  # whether the look before this one was recent, and of an attempt
+        self._awake = False  # whether the poll before this one was recent, and of an attempt
         self._beaten_at: float | None = None  # when any node's beat moved last
         self._outage_ended_at: float | None = None
         self._stall_s = _STALL_S

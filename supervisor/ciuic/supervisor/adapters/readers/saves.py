@@ -35,7 +35,7 @@ _FULL = 1 << 18  # free bytes
 
 
 class SavesReader:
-    """`refresh`, then ask."""
+    """Answers questions about a custom script's recorded saves. `entries` changes only in `refresh`."""
 
     def __init__(self, run: RunDir) -> None:
         self._directory = run.saves

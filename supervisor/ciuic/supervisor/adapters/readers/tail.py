@@ -29,7 +29,7 @@ class _Identity:
 
 
 class Tail:
-    """One log. `read` gives what was appended, in whole lines."""
+    """Reads what is appended to one log, in whole lines, also across rotation and truncation."""
 
     def __init__(self, path: Path, *, whole: bool = False) -> None:
         """`whole`: from the beginning, however long the file is."""

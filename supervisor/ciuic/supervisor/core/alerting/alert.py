@@ -24,7 +24,7 @@ from ciuic.supervisor.diagnose.live import known_entry
 from ciuic.system.masking import sanitize
 
 LINE_BYTES = 800  # so that one line does not displace the others
-_TEXT_BYTES = 1900  # the robot takes 2,048; a mark and a note may be added on the way out
+_TEXT_BYTES = 1900  # the bot takes 2,048; a mark and a note may be added on the way out
 _FIXES = {
     "mismatch": "stall.fix_mismatch",
     "since_restart": "detect.fix_loss_jump",

@@ -1,6 +1,6 @@
 """The daily digest of one run: state, warnings, step, effective training time, failures and lost time by cause.
 
-Each run puts its own line into its outbox when the reader's hour has come; the outbox of the robot makes one message
+Each run puts its own line into its outbox when the reader's hour has come; the outbox of the bot makes one message
 of all of them.
 """
 

@@ -137,7 +137,7 @@ def _many_runs(entries: Sequence[Entry], language: str, limit: int) -> str:
 
 
 def _digest(entries: Sequence[Entry], language: str, limit: int) -> str:
-    """The day's report of all runs of a robot. Each run's own line was written when it was due."""
+    """The day's report of all runs of a bot. Each run's own line was written when it was due."""
     day = entries[0].state.alert.key.removeprefix(DIGEST)
     last = {entry.run: entry for entry in entries}
     head = Message("alert.digest_title", day=day, count=len(last), states=_states(list(last.values())))

@@ -1,8 +1,8 @@
 """Chooses the next message for one webhook bot across all runs. Pure; the dispatcher sends and journals.
 
 What the shell promises for a `Deliver`: it journals `AlertTried` for every run whose alerts the message carries, and
-sends `text` once. When the robot accepts it, it journals `AlertDelivered` likewise; when not, `AlertFailed` with
-`permanent=classify(…) is Fate.DROP`. It does not ask for the next message of a robot while one is on its way.
+sends `text` once. When the bot accepts it, it journals `AlertDelivered` likewise; when not, `AlertFailed` with
+`permanent=classify(…) is DeliveryResult.DROP`. It does not ask for the next message of a bot while one is on its way.
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,7 +34,7 @@ _FEW_RUNS = 2
 _GATHER_S = 3.0
 _GATHER_MOST_S = 15.0
 # (deliveries within the last hour, least time between two): a storm of news becomes a handful. What somebody must act
-# on (critical, or `asks`) never waits for this, and stays within the robot's minute all the same.
+# on (critical, or `asks`) never waits for this, and stays within the bot's minute all the same.
 _SPACING = ((12, 600.0), (8, 60.0))
 # How the keys of alerts about a run's end begin, and the state that they announce.
 _ENDINGS = {
@@ -56,7 +56,7 @@ _BLOCKING = (
 
 @dataclass(frozen=True, kw_only=True)
 class Waiting:
-    """One run with what it has for this robot. `state`: the run's, as it is now and since `state_at`."""
+    """One run with what it has for this bot. `state`: the run's, as it is now and since `state_at`."""
 
     run: str
     state: RunState
@@ -117,7 +117,7 @@ def names_of(receivers: Sequence[Receiver], robot: Receiver) -> frozenset[str]:
 
 
 def waiting(run: str, history: History, names: frozenset[str]) -> Waiting | None:
-    """What this run has for the robot that it knows under these names; None: nothing."""
+    """What this run has for the bot that it knows under these names; None: nothing."""
     mine = tuple(state for state in history.outbox.values() if state.receiver in names)
     if not mine:
         return None
@@ -144,7 +144,7 @@ def next_delivery(
 ) -> Deliver | Wait | None:
     """The next message, or when to ask again, or None: nothing is waiting.
 
-    `sent_at`: when the newest messages left through this robot, of whatever run. `alone`: the supervisor has one run
+    `sent_at`: when the newest messages left through this bot, of whatever run. `alone`: the supervisor has one run
     only, so that nothing need be gathered. `delivered_at`: those of `sent_at` that were accepted; by default all.
     """
     service = SERVICES[receiver.service]
@@ -294,7 +294,7 @@ def _retry_at(state: AlertState, now: float) -> float:
 
 
 def _pause_until(pending: Sequence[Entry], service: Service, now: float) -> float:
-    """Being refused for the rate is the robot's state, not the message's: everything waits."""
+    """Being refused for the rate is the bot's state, not the message's: everything waits."""
     refused = [
         entry.state.tried_at
         for entry in pending
@@ -328,7 +328,7 @@ def _spaced_at(group: Sequence[Entry], delivered_at: Iterable[float], now: float
 
 def _message(carried: Sequence[Entry], receiver: Receiver, service: Service, *, late: bool) -> Deliver:
     """One alert as it is (or with its end), or many folded into one message."""
-    # Only a try that the robot did not answer may have arrived. Folded ones are marked if any of them is one.
+    # Only a try that the bot did not answer may have arrived. Folded ones are marked if any of them is one.
     maybe = any(_may_have_arrived(entry.state) for entry in carried)
     mark = localize(Message("notify.maybe_repeat"), receiver.language) if maybe else ""
     room = service.text_bytes - len((mark + receiver.keyword).encode())
@@ -351,5 +351,5 @@ def _message(carried: Sequence[Entry], receiver: Receiver, service: Service, *, 
 
 
 def _may_have_arrived(state: AlertState) -> bool:
-    """Whether an earlier try ended without the robot's word. `errcode` of such a failure is 0 or an HTTP status."""
+    """Whether an earlier try ended without the bot's word. `errcode` of such a failure is 0 or an HTTP status."""
     return state.tries > 0 and (state.unanswered or state.errcode == 0 or 200 <= state.errcode < 600)

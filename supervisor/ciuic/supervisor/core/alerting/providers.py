@@ -56,7 +56,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
         "feishu": Service(
             text_bytes=4000,
             limited=frozenset({9499, 11232, 99991400}),
-            # no such robot, signature or clock, address not allowed, keyword missing
+            # no such bot, signature or clock, address not allowed, keyword missing
             hopeless=frozenset({19001, 19021, 19022, 19024, 19036}),
             gap_s=0.25,
         ),
@@ -94,7 +94,7 @@ def classify(
     """What the answer to try number `tries` means.
 
     `errcode` None: there was none; `status` is then the HTTP status, 0 for no HTTP at all (time-out, refused).
-    The robots themselves answer with HTTP 200, so that any other status comes from something on the way: again
+    The bots themselves answer with HTTP 200, so that any other status comes from something on the way: again
     later. A rate limit is retried without end, an errcode that is not known a few times.
     """
     kind = SERVICES[service]

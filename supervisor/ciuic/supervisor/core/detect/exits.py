@@ -269,7 +269,7 @@ def _unnoticed_s(inputs: JudgeInput, end: End) -> float:
 def _outlived(inputs: JudgeInput, failed: list[End]) -> bool:
     """Whether every member was seen to beat well after these ends were seen: then no node's death is behind them.
 
-    Both on the observer's clock. A look that comes late, or is the first, finds old ends beside a dead node's last beat,
+    Both on the observer's clock. A poll that comes late, or is the first, finds old ends beside a dead node's last beat,
     which is new to it.
     """
     observation = inputs.observation

@@ -66,7 +66,7 @@ _WHY_ENDED: Mapping[JobState, tuple[Cause, str]] = MappingProxyType(
 
 
 def judge(observation: Observation, history: History, config: RunConfig, now: float) -> Verdict:
-    """The verdict on this look. Total: some rule always matches."""
+    """The verdict on this poll. Total: some rule always matches."""
     inputs = JudgeInput(observation=observation, history=history, config=config, now=now)
     for rule in RULES:
         verdict = rule(inputs)

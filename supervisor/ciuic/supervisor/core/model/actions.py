@@ -1,4 +1,4 @@
-"""What the supervisor can do. A closed union; the shell carries each out, intent journalled first."""
+"""What the supervisor can do. A closed union; `ActionExecutor` applies each, intent journalled first."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

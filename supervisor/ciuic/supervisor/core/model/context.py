@@ -61,7 +61,7 @@ class Facts:
 
 @dataclass(frozen=True, kw_only=True)
 class JudgeInput(Facts):
-    """Everything that a verdict may rest on."""
+    """The immutable input of `judge`: everything that a verdict may depend on."""
 
     @property
     def attempt(self) -> AttemptHistory | None:

@@ -25,7 +25,7 @@ _WARM_ROWS = 5  # the first steps of a generation are slower: caches, compilatio
 _SAME_PLAN = 0.2  # a step with this much more or fewer tokens is another kind of step
 _SIGMA = 1.4826  # MAD of a normal distribution → its standard deviation
 _LEAST_SPREAD = 0.01  # of the median: a curve without scatter would call everything a spike
-_CHANGES = 32  # of the batch plan; more than a controller makes between two looks
+_CHANGES = 32  # of the batch plan; more than a controller makes between two polls
 _NORM_FACTOR = 5.0  # gradient norms scatter by nature
 _INTERRUPTED = 2.5  # a sample whose steps took this many times the median includes a save or an evaluation
 _SAMPLED_RISE, _SAMPLED_LEAST_RISE = 0.5, 0.1  # of a spike in a loss of unknown kind: relative, and absolute
@@ -158,7 +158,7 @@ class _Block:
 
 
 class Curve:
-    """The fold. `add` takes rows in the order in which they were written."""
+    """A bounded window over a run's metric rows. `add` must get them in the order in which they were written."""
 
     def __init__(self) -> None:
         self._rows: deque[Row] = deque(maxlen=_ROWS)

@@ -169,7 +169,7 @@ class LogLine:
 
 @dataclass(frozen=True, kw_only=True)
 class Observation:
-    """One look at one run, at the (attempt, generation) that control.json names; 0 where there is none yet.
+    """One poll of one run, at the (attempt, generation) that control.json names; 0 where there is none yet.
 
     `members`, `master`, `port`: from control.json at go, for generation 1 from its go file; empty before.
     `resume_step`: where rank 0 recorded that this generation resumed; None before it did. `restored_from`: the place

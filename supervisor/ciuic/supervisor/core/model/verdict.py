@@ -30,7 +30,7 @@ class Verdict:
     `suspects` are ranks and `nodes` node names, the most suspicious first. `signature` identifies the failure
     for "the same again"; `entry` is the catalogue's name for it, "" where no words or code tell. `step` is where it
     happened (-1: before any step). `detected_s`: seconds between what
-    happened and this look, as far as the agents' clocks tell. `lines`: last words of the suspect, for people.
+    happened and this poll, as far as the agents' clocks tell. `lines`: last words of the suspect, for people.
     """
 
     kind: VerdictKind

@@ -22,7 +22,7 @@ SHOWN_S = 30.0  # sooner than this a job that was handed in shows in the queue
 
 @dataclass(frozen=True, kw_only=True)
 class DecisionInput(Facts):
-    """History is the truth to act on; observation and verdict say what the world is like now."""
+    """The input of the policy. Decisions act on the history; observation and verdict give the current state."""
 
     verdict: Verdict
 

@@ -44,7 +44,7 @@ def waits_for_variables(history: History) -> bool:
 def allowed(
     actions: tuple[do.Action, ...], observation: Observation, *, complete: bool
 ) -> tuple[do.Action, ...]:
-    """What may be done of this: before the first complete look, what rests on nothing that was not seen.
+    """What may be done of this: before the first complete poll, what rests on nothing that was not seen.
 
     A queue that stays silent (a supervisor started without Slurm's configuration) holds up only what needs it.
     """
@@ -60,7 +60,7 @@ def _harmless(action: do.Action) -> bool:
 
 
 def complete(observation: Observation) -> bool:
-    """Whether this look saw what an action must rest on: the control file (or surely none) and the queue's word."""
+    """Whether this poll saw what an action must rest on: the control file (or surely none) and the queue's word."""
     readable = observation.control is not None or not observation.problems
     return readable and observation.job.state is not JobState.UNKNOWN
 

@@ -24,7 +24,7 @@ def is_new(history: History, verdict: Verdict) -> bool:
 
 
 def over(history: History, observation: Observation, config: RunConfig) -> tuple[Body, ...]:
-    """The ends of notices that this look shows, and the results of replays. What cannot be measured ends nothing."""
+    """The ends of notices that this poll shows, and the results of replays. What cannot be measured ends nothing."""
     return (
         *findings(history, observation, config),
         *stalls.ended(history, observation, config),

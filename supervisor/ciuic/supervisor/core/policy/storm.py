@@ -101,7 +101,7 @@ def _restarting(history: History, now: float) -> float | None:
 
 
 def _fraction(mine: Neighbour) -> float:
-    """Between 0 and 1: chance to the eye, the same for each look at the same failure."""
+    """Between 0 and 1: chance to the eye, the same for each poll of the same failure."""
     return zlib.crc32(f"{mine.run} {mine.failed_at:.3f}".encode()) / 2**32
 
 

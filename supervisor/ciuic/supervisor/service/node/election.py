@@ -20,6 +20,8 @@ _LONGEST_ROUND = 8  # in units of START_S. Rounds grow, or a slow start would be
 
 
 class Election:
+    """Chooses the node that starts the run's supervisor. In each round, only the creator of its claim file wins."""
+
     def __init__(self, run: RunDir, clock: Callable[[], float] = time.monotonic) -> None:
         self._run, self._place, self._clock = run, supervisor_root(run).supervisor(os.getuid()), clock
         self._local_disk, self._silence = on_local_disk(run.path), Silence(clock)

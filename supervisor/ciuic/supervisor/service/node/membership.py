@@ -40,7 +40,10 @@ _COMMAND = "CIUIC_COMMAND_PID"
 
 
 class Membership:
-    """`attempt` and `name`: where and as whom it has last joined. `replaced`: another command has taken its place."""
+    """Runs this node's agent for the newest attempt, at most one at a time.
+
+    `attempt` and `name`: where and as whom it has last joined. `replaced`: another command has taken its place.
+    """
 
     def __init__(
         self, run: RunDir, config: RunConfig, rank: int, command: Sequence[str], say: Callable[[str], None]

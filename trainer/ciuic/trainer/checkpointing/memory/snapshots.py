@@ -52,7 +52,7 @@ def _remember_structure(engine: Any) -> None:
 
 
 class EngineSnapshots(SnapshotWriter):
-    """This rank's snapshots of a DeepSpeed engine."""
+    """Writes this rank's snapshots of a DeepSpeed engine to the agent's memory. Every rank must call `take`."""
 
     _client_type = SnapshotClient
 

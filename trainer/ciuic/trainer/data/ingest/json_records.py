@@ -22,7 +22,7 @@ _MOST_TURNS = 150
 
 
 class JsonRecords:
-    """Iterates over (line, record)."""
+    """Parses blocks of JSON text incrementally into (line, record). It can be iterated only once."""
 
     def __init__(self, blocks: Iterable[str], name: str) -> None:
         self._blocks, self._name = iter(blocks), name

@@ -136,6 +136,8 @@ def _store_tokenizer(tokenizer: AnyTokenizer, folder: Path) -> None:
 
 
 class _Job:
+    """Encodes a plan's records into shards. They are synced before each checkpoint of the state."""
+
     def __init__(
         self, folder: Path, state: workspace.State, plan: Plan, encoder: Encoder, recipe: Recipe
     ) -> None:

@@ -48,8 +48,9 @@ def text_fingerprint(documents: Iterable[tuple[str, str]], recipe: Recipe) -> st
 
 
 class Plan:
-    """Plain text is listed first and split by size. Records can be too many to list, and are split by count.
+    """The order in which a preparation reads its records, and which are held out. `scan` precedes `holds_out`.
 
+    Plain text is listed first and split by size. Records can be too many to list, and are split by count.
     With a cap, files are taken in the order of a hash of their names, so that the part is a mixture of the whole.
     `validation` files are held out whole, outside the cap. They come first, so that an error in them costs little.
     """

@@ -22,7 +22,7 @@ class SplitState:
 
 
 class SplitWriter:
-    """Text fills each shard exactly. Conversations never span shards, and their lengths go to a separate file."""
+    """Writes a split's shards. Text fills each exactly; conversations never span two, and have a lengths file."""
 
     def __init__(
         self, folder: Path, name: str, state: SplitState, *, dtype: str, limit: int, conversations: bool
