@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from ciuic_hook import this_process
@@ -26,6 +26,11 @@ from ciuic_hook.shared.record import Source
 from ciuic_hook.shared.training.trials import Trials, no_restart_path
 from ciuic_hook.shared.training.weights import Weights, is_sharded, step_counter
 from ciuic_progress import ExitCode
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from ciuic_hook.shared.log import Arguments
 
 LOSS, NORM, WEIGHTS = "loss", "norm", "weights"
 _FEATURE = "watching for NaN"
@@ -73,11 +78,11 @@ class NanMonitor:
         self._grace = (0, 0.0)  # the step and the time at which it ends
         self._report: dict[str, Any] = {}
 
-    def run(self, method: Callable[..., Any], *arguments: Any) -> Any:
+    def run(self, method: Callable[[Unpack[Arguments]], Any], *arguments: Unpack[Arguments]) -> Any:
         """An error turns the monitor off, and the agent then goes by the program's output."""
         return None if outlives_run() else self.run_in_hook(method, *arguments)
 
-    def run_in_hook(self, method: Callable[..., Any], *arguments: Any) -> Any:
+    def run_in_hook(self, method: Callable[[Unpack[Arguments]], Any], *arguments: Unpack[Arguments]) -> Any:
         """For a caller that has just asked `outlives_run`."""
         return guarded(_FEATURE, self._run, method, arguments)
 

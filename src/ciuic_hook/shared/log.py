@@ -8,7 +8,9 @@ import sys
 TYPE_CHECKING = False  # `typing` is slow to import
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any, NoReturn
+    from typing import Any, NoReturn, TypeVarTuple, Unpack
+
+    Arguments = TypeVarTuple("Arguments")  # or a call with wrong arguments would only turn its feature off
 
 FOLDER = os.path.abspath(f"{__file__}/../../..")  # holds this package and `ciuic_progress.py`
 _failed: set[str] = set()
@@ -70,12 +72,12 @@ def from_a_signal(error: BaseException) -> bool:
     return trace is not None
 
 
-def attempt(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
+def attempt(feature: str, function: Callable[[Unpack[Arguments]], Any], *arguments: Unpack[Arguments]) -> Any:
     """Call the function. Its first error is noted and turns the feature off; the result is then None."""
     return None if outlives_run() else guarded(feature, function, *arguments)
 
 
-def guarded(feature: str, function: Callable[..., Any], *arguments: Any) -> Any:
+def guarded(feature: str, function: Callable[[Unpack[Arguments]], Any], *arguments: Unpack[Arguments]) -> Any:
     """`attempt` without its system call, for frequent work in a wrapper, or work that does no harm after the run."""
     if feature in _failed:
         return None

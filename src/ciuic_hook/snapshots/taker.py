@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ciuic_hook import this_process
 from ciuic_hook.resume.checking import Checker
@@ -39,6 +39,11 @@ from ciuic_hook.shared.training.agreement import Ranks, Votes
 from ciuic_hook.shared.training.session import Session
 from ciuic_hook.shared.verification.tensors import addresses
 from ciuic_hook.snapshots.dcp_files import DcpFiles
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from ciuic_hook.shared.log import Arguments
 
 FEATURE = "taking snapshots"
 _VOTE_S = 2.0  # at least so often, as the server may want its memory back
@@ -148,8 +153,8 @@ class SnapshotTaker:
         own = None if self._ending else self._guarded(self._own_vote, due)
         if own is None:
             self._guarded(lambda: self._ranks.publish("snapshots/reason", coded(self._ending)))
-        ballot = [*map(int, own or _Vote(ends=True))]
-        agreed = _Vote(*self._ranks.highest(ballot, self._program.device))
+        vote = [*map(int, own or _Vote(ends=True))]
+        agreed = _Vote(*self._ranks.highest(vote, self._program.device))
         if agreed.ends:
             self._end()
             return
@@ -202,7 +207,7 @@ class SnapshotTaker:
         self._ending = obstacle or self._writer.reason
         lacking = saves.lacks_state or not self._program.saves_suffice()
         spared = saves.step > self._saved and due < Urgency.REPEAT and not (lacking or pace.fixed)
-        ballot = _Vote(
+        vote = _Vote(
             no_snapshot=votes.no_snapshot or spared,
             snapshot_missed=votes.snapshot_missed,
             remaining=min(most, pace.remaining),
@@ -211,7 +216,7 @@ class SnapshotTaker:
             lacking=lacking,
             unserved=not self._writer.is_served,
         )
-        return None if self._ending else ballot
+        return None if self._ending else vote
 
     def _count_save(self, step: int, agreed: _Vote) -> None:
         """A restart prefers a checkpoint to an older snapshot, so one that may lack state needs a newer snapshot."""
@@ -293,7 +298,7 @@ class SnapshotTaker:
             "facts": {**facts, **place},
         }
 
-    def _guarded(self, work: Callable[..., Any], *arguments: Any) -> Any:
+    def _guarded(self, work: Callable[[Unpack[Arguments]], Any], *arguments: Unpack[Arguments]) -> Any:
         try:
             return work(*arguments)
         except Exception as error:  # the next vote ends the snapshots

@@ -60,7 +60,7 @@ class _Jumps:
         self._updates: tuple[int, list[int]] = (0, [])
         self._reported = self._adversarial = False
         self._held: LedgerEntry | None = None
-        job.on_report = partial(attempt, FEATURE, self._on_report)
+        job.on_report = lambda entry: attempt(FEATURE, self._on_report, entry)
         if not self._level.high:
             self._release()
 

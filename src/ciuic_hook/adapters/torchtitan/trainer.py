@@ -176,7 +176,7 @@ class TorchtitanSession:
     def _log(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """It gets the step, and then the mean loss of all ranks."""
         if self._progress is not None and self._engine.pp_has_last_stage and args[1:]:
-            attempt(_FEATURE, self._progress.report, args[1])
+            attempt(_FEATURE, self._progress.report, args[1], args[0])
         return original(*args, **kwargs)
 
     def _validate(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -10,11 +10,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ciuic_hook.shared.log import exit_with_note
 from ciuic_hook.shared.progress import default_store
 from ciuic_progress import ExitCode
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from ciuic_hook.shared.log import Arguments
 
 SECRET = "secret"  # noqa: S105 - the name of its file in the mailbox
 _secret = b""
@@ -57,7 +62,9 @@ class Ranks:
         self._store: Any = default_store() if size > 1 else None
         self.store_gone = False
 
-    def if_reachable(self, exchange: Callable[..., Any], *arguments: Any) -> Any:
+    def if_reachable(
+        self, exchange: Callable[[Unpack[Arguments]], Any], *arguments: Unpack[Arguments]
+    ) -> Any:
         """The result, or None if the store has died with its launcher. The ranks may well go on training."""
         if not self.store_gone:
             try:
