@@ -65,24 +65,28 @@ class FolderSource:
     def read(self, name: str, start: int, count: int) -> bytes:
         # Replaced by the same on the server, or a stale handle: once more, opened afresh.
         try:
-            return read_exactly(self._opened(name), count, start)
+            return self._read(name, start, count)
         except OSError:
             self._forget(name)
-            return read_exactly(self._opened(name), count, start)
+            return self._read(name, start, count)
 
     def close(self) -> None:
         with self._lock:
             while self._files:
                 os.close(self._files.popitem()[1])
 
-    def _opened(self, name: str) -> int:
+    def _read(self, name: str, start: int, count: int) -> bytes:
         with self._lock:
             if name not in self._files:
                 self._files[name] = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)
                 if len(self._files) > _OPEN:
                     os.close(self._files.popitem(last=False)[1])
             self._files.move_to_end(name)
-            return self._files[name]
+            own = os.dup(self._files[name])  # another thread may close the original, and reuse its number
+        try:
+            return read_exactly(own, count, start)
+        finally:
+            os.close(own)
 
     def _forget(self, name: str) -> None:
         with self._lock:
