@@ -151,7 +151,7 @@ class OneRound:
 def one_round(daemon: Daemon) -> None:
     """To its end, also where it takes longer than the daemon would wait for it."""
     daemon._rounds(OneRound())
-    while daemon._lanes.late:
+    while daemon._pool.late:
         time.sleep(0.001)
 
 

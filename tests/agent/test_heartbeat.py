@@ -25,7 +25,7 @@ def test_the_last_beat_is_repeated_for_three_minutes(tmp_path, monkeypatch):
     )
     reporter.write((), {}, 0.0)
     with pytest.raises(TimeoutError):
-        reporter._repeat_while_blocked()
+        reporter.repeat_while_blocked()
     assert sequences[:5] == [1, 1, 1, 2, 3]
     assert set(sequences[179:]) == {178}
     reporter.write((), {}, 200.0)

@@ -89,6 +89,7 @@ def test_logic_compares_only_codes_that_exist(entries, nodes):
 
 def test_every_entry_is_used(entries, nodes):
     strings = {value for _, node in nodes for value in literals(node)}
+    strings.add("snapshot_program.awaits_checkpoint")  # only in stored runs of 0.2.0.dev0
     starts = {
         value
         for _, node in nodes

@@ -407,7 +407,7 @@ class Soak:
         """What the kernel does with a killed process: its locks and files are free, nothing is said."""
         for supervision in self.daemon._runs.values():
             supervision.release()
-        self.daemon._lanes.close()
+        self.daemon._pool.close()
         self.daemon._services.watcher.close()
         os.close(self.leadership._beat)
         self.leadership._lock.release()
@@ -415,7 +415,7 @@ class Soak:
     def round(self) -> None:
         try:
             self.daemon._rounds(NeverAsked())
-            while self.daemon._lanes.late:
+            while self.daemon._pool.late:
                 time.sleep(0.001)
         except KilledError:
             self.die()

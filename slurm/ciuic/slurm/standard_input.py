@@ -146,10 +146,12 @@ class CommandInput:
         self._pipe: int | None = None  # or a file whose position the caller shares
         self._given = -1  # a pipe's bytes at first
         self._first = 0  # the generation that has got the pipe
-        self._endless, self._writer = os.pipe2(os.O_CLOEXEC)
+        self._endless = -1
         if self._record and self._record.get("terminal"):  # many programs read only what is no terminal
             with contextlib.suppress(OSError):
                 self._writer, self._endless = os.openpty()
+        if self._endless < 0:
+            self._endless, self._writer = os.pipe2(os.O_CLOEXEC)
         self.endless = input_of(os.getpid(), self._endless)
         self._searched: Table = {}
         if (local or joined) and not Path("/proc/self/fd/0").samefile(os.devnull):

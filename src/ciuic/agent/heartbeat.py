@@ -139,7 +139,7 @@ class Reporter:
             ]
             self.beat = replace(self.beat, notes=tuple(self._notes))
 
-    def _repeat_while_blocked(self) -> None:
+    def repeat_while_blocked(self) -> None:
         """Repeat the last heartbeat while the agent's loop is blocked, for a limited time. Runs in a daemon thread.
 
         On NFS 4, a node that has lost power may hold a directory's delegation, which no program can decline. Whoever

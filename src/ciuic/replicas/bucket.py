@@ -62,7 +62,7 @@ class Bucket:
         with self.told():
             self.client: Any = self._connect()
 
-    def _verifying_client(self, md5: str) -> Any:
+    def verifying_client(self, md5: str) -> Any:
         """A client for one upload with a Content-MD5 header: obstore has no headers per request."""
         if "access_key_id" not in self._connect.keywords:
             return self.client  # a new one would fetch its role again; Amazon verifies the signed SHA-256

@@ -73,7 +73,7 @@ class FolderStore:
                 Message("storage.directory_gone", path=self._path),
             )
 
-    def _make_private(self) -> None:
+    def make_private(self) -> None:
         with _told():
             self._must_be_there()
             make_private(self.where)

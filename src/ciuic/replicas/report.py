@@ -38,7 +38,7 @@ class Report:
     total: int = 0
     stamp: str = ""
 
-    def _covers(self, mark: Mark, stamp: str) -> bool:
+    def covers(self, mark: Mark, stamp: str) -> bool:
         return self.stamp == stamp if stamp else self.newest == mark
 
     @property

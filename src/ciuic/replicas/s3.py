@@ -129,7 +129,7 @@ class S3Store:
         md5 = _md5(data)
         with self._told():
             if self._opaque_etags:
-                client = self._bucket._verifying_client(md5)  # noqa: SLF001
+                client = self._bucket.verifying_client(md5)
                 self._library.put(client, key, data, use_multipart=False, attributes={_RECORDED: md5})
                 return
             answer = self._library.put(self._client, key, data, use_multipart=False)

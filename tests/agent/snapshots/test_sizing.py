@@ -242,20 +242,20 @@ def pressed(monkeypatch):
         state_module, "_enforced_limits", lambda: [Limit(source=Source.JOB, total=GB, left=0)]
     )
     with contextlib.ExitStack() as writing:
-        state._write_first = lambda: writing.enter_context(state.frozen())
+        state.write_first = lambda: writing.enter_context(state.frozen())
         yield state, writing
 
 
 @pytest.mark.parametrize("in_time", [True, False])
 def test_under_pressure_the_newest_stays_until_it_is_written_or_no_time_is_left(pressed, in_time):
     state, writing = pressed
-    assert state._avert_oom() <= 0
+    assert state.avert_oom() <= 0
     assert (state.store.held_bytes, state.store.step, code_of(state.off)) == (
         LARGE,
         2,
         "snapshot_server.pressure",
     )
-    writing.close() if in_time else state._avert_oom()
+    writing.close() if in_time else state.avert_oom()
     assert not state.store.held_bytes
 
 
@@ -264,22 +264,22 @@ def test_a_node_is_near_its_limit_before_it_gives_memory_back(pressed, monkeypat
     state, _ = pressed
     limit = Limit(source=Source.JOB, total=100 * GB, left=left)
     monkeypatch.setattr(state_module, "enforced_limits", lambda: [limit])
-    state._avert_oom()
+    state.avert_oom()
     assert (state.near_limit, state.off) == (near, "")
 
 
 def test_a_restart_under_pressure_can_load_what_it_has_opened(pressed):
     state, _ = pressed
     state.follow(Plan(generation=2, running=True))
-    state._avert_oom()
+    state.avert_oom()
     assert (state.store.held_bytes, state.off) == (LARGE, "")
     buffer = state.store.lend(checkpoint_name(2, 1, 1), "own").buffer
     os.pwrite(buffer.descriptor, b"weights", 0)
-    reader = buffer._for_reader()
-    state._avert_oom(), state._avert_oom()
+    reader = buffer.for_reader()
+    state.avert_oom(), state.avert_oom()
     assert (state.store.held_bytes, os.pread(reader.descriptor, 7, 0)) == (0, b"weights")
     with pytest.raises(OSError, match="memory"):
-        buffer._for_reader()
+        buffer.for_reader()
 
 
 def test_after_an_oom_the_newest_is_loaded_and_written_and_no_other_is_taken(nodes, generation):

@@ -274,7 +274,7 @@ def test_what_a_reader_should_do_follows_from_state_and_verdict() -> None:
 def test_the_picture_of_a_run_is_json_in_both_languages_with_its_incidents(root) -> None:
     run = long_run(root, steps=500, faults=3, words="\x1b[31mred\x1b[0m words")
     over = fold(JournalReader(run.journal).new())
-    picture = RunPageData(run, lambda: None).paint(RunSeen(run=run.run_id, history=over))
+    picture = RunPageData(run, lambda: None).build(RunSeen(run=run.run_id, history=over))
     text = json.dumps(picture, allow_nan=False)
     assert "\\u001b" not in text
     assert "[31m" not in text

@@ -11,7 +11,7 @@ from ciuic.states import RunState
 from ciuic.supervisor.core.alerting.outbox import Waiting, next_delivery
 from ciuic.supervisor.core.policy.commands.sigterm import paused_alert
 from ciuic.supervisor.notify.http import AlertText
-from ciuic.supervisor.notify.webhooks import robot_for
+from ciuic.supervisor.notify.webhooks import webhook_for
 from tests.supervisor.core.make import history
 
 ROOT = "/shared/my runs/it's"
@@ -69,5 +69,5 @@ def test_grouped_alerts() -> None:
 def test_it_survives_when_disarmed_mentions_lengthen_the_text(robot) -> None:
     receiver = WeCom(base_url=robot.url)
     text = next_delivery([box("r", "failure:crash", text="@all " * 400)], (), receiver, 100.0).text
-    assert robot_for(receiver, {"CIUIC_WECOM_KEY": robot.key}).send(AlertText(text=text)).delivered
+    assert webhook_for(receiver, {"CIUIC_WECOM_KEY": robot.key}).send(AlertText(text=text)).delivered
     assert shlex.split(robot.texts()[0].splitlines()[-1]) == ["ciuic", "explain", "r", "--root", ROOT]

@@ -10,7 +10,7 @@ import pytest
 from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
 from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
 from ciuic.supervisor.notify.http import AlertText
-from ciuic.supervisor.notify.webhooks import robot_for, without_mentions
+from ciuic.supervisor.notify.webhooks import webhook_for, without_mentions
 from tests.supervisor.notify.test_dispatcher import Office, _alert
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer
 from tests.webhook_server import Answer, Robot
@@ -63,7 +63,7 @@ def test_only_the_configured_people_are_mentioned(kind) -> None:
     with SERVERS[kind]() as server:
         receiver = kind(base_url=server.url)
         letter = AlertText(text=output, title=output, mentions=("li",))
-        assert robot_for(receiver, _environment(receiver, server)).send(letter).delivered
+        assert webhook_for(receiver, _environment(receiver, server)).send(letter).delivered
         (message,) = server.messages
         assert message.mentioned == ("li",)
         sent = json.dumps(getattr(server, "values", message.content))
@@ -84,7 +84,7 @@ def test_text_that_mentions_nobody_stays() -> None:
 )
 def test_digits_may_be_a_user_id_or_a_phone_number(monkeypatch, kind, part, fields):
     bodies = []
-    robot = robot_for(kind(key_env="KEY", base_url="http://127.0.0.1:1"), {"KEY": "0123456789abcdef"})
+    robot = webhook_for(kind(key_env="KEY", base_url="http://127.0.0.1:1"), {"KEY": "0123456789abcdef"})
     monkeypatch.setattr(robot, "_call", lambda _url, body, *_, **__: bodies.append(body))
     monkeypatch.setattr("ciuic.supervisor.notify.webhooks.send", lambda *_: SimpleNamespace(errcode=0))
     robot.send(AlertText(text="text", title="title", mentions=("oncall", "0123")))

@@ -10,7 +10,7 @@ from ciuic.config.sections.alerts import DingTalk, Feishu, Webhook, WeCom
 from ciuic.supervisor.core.alerting.providers import SERVICES, DeliveryResult, classify
 from ciuic.supervisor.core.messages.truncate import cut
 from ciuic.supervisor.notify.http import AlertText
-from ciuic.supervisor.notify.webhooks import robot_for
+from ciuic.supervisor.notify.webhooks import webhook_for
 from tests.codes import has
 from tests.supervisor.robots import DingTalkRobot, FeishuRobot, JsonServer, Proxy
 from tests.webhook_server import Answer
@@ -21,7 +21,7 @@ SECRET = "SEC0123456789abcdef"
 
 def wecom(robot, key: str | None = None, **settings):
     settings = {"base_url": robot.url, **settings}
-    return robot_for(WeCom(**settings), {"CIUIC_WECOM_KEY": robot.key if key is None else key})
+    return webhook_for(WeCom(**settings), {"CIUIC_WECOM_KEY": robot.key if key is None else key})
 
 
 def letter(text: str = "x", *mentions: str) -> AlertText:
@@ -36,7 +36,7 @@ def test_a_message_arrives_with_its_mentions(robot) -> None:
 
 def test_a_whole_url_is_taken_as_the_key(robot) -> None:
     url = f"{robot.url}/cgi-bin/webhook/send?key={robot.key}"
-    assert robot_for(WeCom(), {"CIUIC_WECOM_KEY": url}).send(letter("a")).delivered
+    assert webhook_for(WeCom(), {"CIUIC_WECOM_KEY": url}).send(letter("a")).delivered
     assert wecom(robot, f"https://elsewhere.example/send?key={robot.key}").send(letter("b")).delivered
     assert robot.texts() == ["a", "b"]
 
@@ -72,51 +72,52 @@ def test_the_wrong_key_is_refused_and_an_unusable_one_is_not_tried(robot) -> Non
 def test_feishu_takes_a_signed_message_with_its_mentions() -> None:
     with FeishuRobot(secret=SECRET) as server:
         receiver = Feishu(base_url=server.url, secret_env="S")
-        robot = robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key, "S": SECRET})
+        robot = webhook_for(receiver, {"CIUIC_FEISHU_KEY": server.key, "S": SECRET})
         assert robot.send(letter("训练卡住", "@all", "ou_li")).delivered
         assert server.messages[0].mentioned == ("all", "ou_li")
         whole = f"{server.url}/open-apis/bot/v2/hook/{server.key}"
         assert (
-            robot_for(Feishu(secret_env="S"), {"CIUIC_FEISHU_KEY": whole, "S": SECRET})
+            webhook_for(Feishu(secret_env="S"), {"CIUIC_FEISHU_KEY": whole, "S": SECRET})
             .send(letter())
             .delivered
         )
-        unsigned = robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key, "S": "other"}).send(letter())
+        unsigned = webhook_for(receiver, {"CIUIC_FEISHU_KEY": server.key, "S": "other"}).send(letter())
         assert (unsigned.errcode, classify(19021, 200, service="feishu")) == (19021, DeliveryResult.DROP)
         assert "one hour" in unsigned.reason  # the robot's own words: a wrong clock is the usual cause
         assert has(
-            robot_for(receiver, {"CIUIC_FEISHU_KEY": server.key}).problem, "notify.set_variable", name="S"
+            webhook_for(receiver, {"CIUIC_FEISHU_KEY": server.key}).problem, "notify.set_variable", name="S"
         )
 
 
 def test_feishu_limits_are_kept_and_understood() -> None:
     with FeishuRobot(keyword="训练") as server:
-        robot = robot_for(Feishu(base_url=server.url), {"CIUIC_FEISHU_KEY": server.key})
+        robot = webhook_for(Feishu(base_url=server.url), {"CIUIC_FEISHU_KEY": server.key})
         codes = [robot.send(letter("训练" * 9000)).errcode for _ in range(6)]
         assert codes == [0, 0, 0, 0, 0, 11232]
         assert classify(11232, 200, service="feishu") is DeliveryResult.RETRY
         assert robot.send(letter("别的")).errcode == 19024
         assert (
-            robot_for(Feishu(base_url=server.url), {"CIUIC_FEISHU_KEY": "x"}).send(letter()).errcode == 19001
+            webhook_for(Feishu(base_url=server.url), {"CIUIC_FEISHU_KEY": "x"}).send(letter()).errcode
+            == 19001
         )
 
 
 def test_dingtalk_takes_a_signed_message_with_its_mentions() -> None:
     with DingTalkRobot(secret=SECRET) as server:
         receiver = DingTalk(base_url=server.url, secret_env="S")
-        robot = robot_for(receiver, {"CIUIC_DINGTALK_KEY": server.key, "S": SECRET})
+        robot = webhook_for(receiver, {"CIUIC_DINGTALK_KEY": server.key, "S": SECRET})
         assert robot.send(letter("训练卡住", "@all", "13800000000", "li")).delivered
         assert server.messages[0].mentioned == ("13800000000", "li", "@all")
         whole = f"{server.url}/robot/send?access_token={server.key}"
-        again = robot_for(DingTalk(secret_env="S"), {"CIUIC_DINGTALK_KEY": whole, "S": SECRET})
+        again = webhook_for(DingTalk(secret_env="S"), {"CIUIC_DINGTALK_KEY": whole, "S": SECRET})
         assert again.send(letter()).delivered
-        wrong = robot_for(receiver, {"CIUIC_DINGTALK_KEY": server.key, "S": "other"}).send(letter())
+        wrong = webhook_for(receiver, {"CIUIC_DINGTALK_KEY": server.key, "S": "other"}).send(letter())
         assert (wrong.errcode, classify(310000, 200, service="dingtalk")) == (310000, DeliveryResult.DROP)
 
 
 def test_dingtalk_limits_are_kept_and_understood() -> None:
     with DingTalkRobot(keyword="训练") as server:
-        robot = robot_for(DingTalk(base_url=server.url), {"CIUIC_DINGTALK_KEY": server.key})
+        robot = webhook_for(DingTalk(base_url=server.url), {"CIUIC_DINGTALK_KEY": server.key})
         assert robot.send(letter("别的")).errcode == 310000
         codes = [robot.send(letter("训练" * 9000)).errcode for _ in range(21)]
         assert codes == [0] * 20 + [130101]
@@ -128,7 +129,7 @@ def test_dingtalk_limits_are_kept_and_understood() -> None:
 def test_dingtalks_monthly_quota_is_named() -> None:
     with DingTalkRobot() as server:
         server.script(Answer(errcode=90030))
-        answer = robot_for(DingTalk(base_url=server.url), {"CIUIC_DINGTALK_KEY": server.key}).send(letter())
+        answer = webhook_for(DingTalk(base_url=server.url), {"CIUIC_DINGTALK_KEY": server.key}).send(letter())
     assert "90030" in answer.reason
     assert has(answer.reason, "notify.dingtalk_quota")
 
@@ -136,21 +137,21 @@ def test_dingtalks_monthly_quota_is_named() -> None:
 def test_a_webhook_gets_json_and_answers_with_the_http_status() -> None:
     with JsonServer(token="tok-1") as server:
         environment = {"CIUIC_WEBHOOK_URL": server.address, "T": "tok-1"}
-        robot = robot_for(Webhook(secret_env="T"), environment)
+        robot = webhook_for(Webhook(secret_env="T"), environment)
         sent = AlertText(text="正文", title="标题", severity="critical", runs=("a-1",), mentions=("li",))
         assert robot.send(sent).delivered
         assert server.values[0] == {
             "version": 1, "source": "ciuic", "severity": "critical", "title": "标题", "text": "正文",
             "runs": ["a-1"], "mentions": ["li"], "maybe_duplicate": False,
         }  # fmt: skip
-        refused = robot_for(Webhook(), environment).send(sent)
+        refused = webhook_for(Webhook(), environment).send(sent)
         assert (refused.errcode, refused.status) == (None, 401)
         assert classify(None, 401, tries=1, service="webhook") is DeliveryResult.RETRY
         assert classify(None, 401, tries=5, service="webhook") is DeliveryResult.DROP
         assert classify(None, 503, tries=50, service="webhook") is DeliveryResult.RETRY
         server.script(Answer(status=429))
         assert robot.send(sent).errcode in SERVICES["webhook"].limited
-        assert robot_for(Webhook(), {"CIUIC_WEBHOOK_URL": "no url"}).problem
+        assert webhook_for(Webhook(), {"CIUIC_WEBHOOK_URL": "no url"}).problem
 
 
 def _closed_port() -> int:
@@ -191,7 +192,7 @@ def test_no_robot_shows_its_key_or_secret(kind, caplog) -> None:
     receiver = (
         kind(secret_env="S") if kind is Webhook else kind(base_url=f"http://127.0.0.1:{port}", secret_env="S")
     )
-    robot = robot_for(receiver, {receiver.key_env: value, "S": SECRET})
+    robot = webhook_for(receiver, {receiver.key_env: value, "S": SECRET})
     answer = robot.send(letter())
     shown = repr([robot, answer]) + caplog.text
     assert "refused" in answer.reason
@@ -217,7 +218,7 @@ def test_the_proxy_of_the_environment_is_honoured_but_not_toward_this_machine(ro
         monkeypatch.delenv(name)
     with Proxy() as proxy:
         monkeypatch.setenv("HTTPS_PROXY", proxy.url.replace("//", "//user:pa55word@"))
-        answer = robot_for(WeCom(base_url="https://robot.invalid"), {"CIUIC_WECOM_KEY": "k"}).send(letter())
+        answer = webhook_for(WeCom(base_url="https://robot.invalid"), {"CIUIC_WECOM_KEY": "k"}).send(letter())
         assert proxy.asked == ["CONNECT robot.invalid:443"]
         assert not answer.delivered
         assert "pa55word" not in answer.reason

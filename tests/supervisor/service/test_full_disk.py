@@ -13,7 +13,7 @@ from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.file import Journal, JournalReader
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.service import full_disk
-from ciuic.supervisor.service.daemon import Clocks, make_world
+from ciuic.supervisor.service.daemon import Clocks, make_services
 from ciuic.supervisor.service.reconcile import RunReconciler
 from ciuic.system.files import FileLock, lock_is_held
 from tests.supervisor.runs import bare_run, config_of, history
@@ -53,7 +53,7 @@ def test_one_alert_from_memory_and_an_all_clear(
         supervisor={"observe_only": True},
     )
     run, leadership, now = bare_run(root, config=config), take(root), [time.time()]
-    world = make_world(
+    world = make_services(
         leadership, lambda _: None, clocks=Clocks(wall=lambda: now[0], monotonic=lambda: now[0])
     )
     supervision = RunReconciler(run, world)

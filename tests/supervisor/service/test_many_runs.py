@@ -11,7 +11,7 @@ from ciuic.formats.journal.encoding import encode
 from ciuic.formats.protocol.control import Control, write_control
 from ciuic.states import ControlPhase
 from ciuic.supervisor.adapters.leadership import take
-from ciuic.supervisor.service.daemon import make_world
+from ciuic.supervisor.service.daemon import make_services
 from ciuic.supervisor.service.reconcile import RunReconciler
 from ciuic.supervisor.service.thread_pool import RoundPool, Turn
 from tests.supervisor.runs import bare_run, config_of
@@ -120,7 +120,7 @@ def test_a_tick_costs_what_changed_and_not_what_was(root) -> None:
     agent = (run.attempt(1).alive / "n1").open("w")
     fcntl.flock(agent, fcntl.LOCK_EX)
     leadership = take(root)
-    world = make_world(leadership, print)
+    world = make_services(leadership, print)
     supervision = RunReconciler(run, world)
     try:
         supervision.tick()

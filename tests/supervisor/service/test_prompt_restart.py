@@ -104,7 +104,7 @@ def test_probes_are_ten_a_second_at_most_and_none_on_a_large_cluster(root, runs,
         while now[0] < 10:
             daemon._sleep(SimpleNamespace(wait=wait))
     finally:
-        daemon._lanes.close()
+        daemon._pool.close()
         leadership.release()
     assert len(probed) == probes
     assert len(set(probed)) == min(runs, probes)

@@ -18,7 +18,7 @@ from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, RunState
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.adapters.queues import Queues
 from ciuic.supervisor.core.messages.translation import chinese
-from ciuic.supervisor.service.daemon import make_world
+from ciuic.supervisor.service.daemon import make_services
 from ciuic.supervisor.service.reconcile import RunReconciler
 from tests.supervisor.runs import bare_run, config_of
 from tests.waiting import wait_for
@@ -54,7 +54,7 @@ class Scene:
         run.attempt(1).resume(1).write_text('{"step": 0}')
         self.files = {node: HeartbeatFile(run.attempt(1).beat(node)) for node in (*MEMBERS, SPARE)}
         self.begun, leadership = time.time(), take(root)
-        world = make_world(leadership, lambda text: None)
+        world = make_services(leadership, lambda text: None)
         self.leadership, self.queues = leadership, Queues(lambda: self.now, NoSlurm())
         world = replace(
             world,

@@ -116,7 +116,7 @@ def agreed(root, run, printed):
     }
     facts = found["status"]
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    picture = RunPageData(run, lambda: None).paint(seen)
+    picture = RunPageData(run, lambda: None).build(seen)
     names = ("state", "step", "target", "faults", "effective", "saved")
     found["dashboard"] = {key: picture["head"][name] for key, name in zip(facts, names, strict=True)}
     assert found == dict.fromkeys(found, facts)
@@ -349,7 +349,7 @@ def test_the_dashboard_says_that_a_finished_run_is_unreadable(root):
     finish(run := stored_run(root))
     run.config.write_text("[run")
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    [note] = RunPageData(run, lambda: None).paint(seen)["head"]["notes"]
+    [note] = RunPageData(run, lambda: None).build(seen)["head"]["notes"]
     assert all(str(run.config) in text for text in note)
 
 
@@ -376,7 +376,7 @@ def test_what_a_script_does_not_report_is_unknown(root, printed, state):
     facts = agreed(root, run, printed)
     assert (facts["step"], facts["ettr"]) == (None, None)
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    picture = RunPageData(run, lambda: None).paint(seen)
+    picture = RunPageData(run, lambda: None).build(seen)
     incident = picture["incidents"]["1.1"]
     assert (picture["head"]["moved_at"], incident["step"], incident["repeated_steps"]) == (None, None, None)
     assert picture["life"]["work"].keys() >= {"1.1 train", "1.2 train"}
@@ -472,7 +472,7 @@ def test_a_logged_curve_is_shown_across_a_restart(root, printed):
     assert metrics["series"]["loss"]["step"] == [10, 20, 21, 30, 40]
     assert (metrics["done_again"]["step"], metrics["series"].keys()) == ([30], {"loss", "step_s"})
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    picture = RunPageData(run, lambda: None).paint(seen)
+    picture = RunPageData(run, lambda: None).build(seen)
     assert list(picture["curves"]["series"]["loss"]) == ["10", "20", "21", "30", "40"]
     assert picture["ranks"]["numbers"] == [row[0] for row in picture["ranks"]["rows"]] == [4, 5]
     names = {key[0] for key in exported([seen])}
@@ -489,7 +489,7 @@ def test_nan_is_not_shown_as_the_last_good_loss(root, printed):
         rows.write('{"step": 41, "steps": 1, "loss": null}\n{"step": 42, "steps": 1}\n')
     assert " NaN " in printed(status)
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    head = RunPageData(run, lambda: None).paint(seen)["head"]
+    head = RunPageData(run, lambda: None).build(seen)["head"]
     assert (head["loss"], head["loss_nan"]) == (None, True)
     assert [str(value) for key, value in exported([seen]).items() if key[0] == "ciuic_run_loss"] == ["nan"]
 

@@ -40,7 +40,7 @@ def resumed_with(root, **fields):
 
 def picture(root, run):
     [seen] = unmanaged.Refresher(root).refreshed([snapshot(run)])
-    return RunPageData(run, lambda: None).paint(seen)
+    return RunPageData(run, lambda: None).build(seen)
 
 
 @pytest.mark.parametrize(

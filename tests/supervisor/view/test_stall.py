@@ -54,7 +54,7 @@ def test_status_dashboard_and_prometheus_show_a_stall(root) -> None:
         "evidence": "stacks",
     }
     assert build_view(paused(2.0)).stall is None
-    page = json.dumps(RunPageData(bare_run(root, "r"), lambda: None).paint(paused(20.0)))
+    page = json.dumps(RunPageData(bare_run(root, "r"), lambda: None).build(paused(20.0)))
     assert all(text in page for text in ('"stalled"', "rank 1 in validate", "raise monitor.step_s"))
     for idle_s, value in ((2.0, 0), (20.0, 1)):
         metrics = generate_latest(_Runs(lambda idle_s=idle_s: [paused(idle_s)], "1", None)).decode()

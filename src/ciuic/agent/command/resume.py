@@ -119,7 +119,7 @@ class CheckpointRelay:
             )
             self._mailbox.fill(self._generation)
 
-    def _refill(self) -> None:
+    def refill(self) -> None:
         """The mailbox has been removed."""
         if self._mailbox is not None and self._generation:
             self._mailbox.fill(self._generation)

@@ -251,10 +251,10 @@ class CustomScript(Workload):
             self._hook = None
             self._group.tell(Message("ranks.hook_failed", error=error))
 
-    def _reinstall(self) -> None:
+    def reinstall(self) -> None:
         if self._prepared:
             self._install_hook()
-            self._relay._refill()  # noqa: SLF001
+            self._relay.refill()
 
     def _with_progress_module(self, environment: dict[str, str]) -> tuple[dict[str, str], str]:
         folder = self._run.attempt(self._attempt).path / "python"

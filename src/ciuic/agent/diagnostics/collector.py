@@ -13,7 +13,7 @@ import time
 import traceback
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -78,10 +78,9 @@ class Task:
 
 
 def decoded(data: bytes) -> Task:
-    """The task that an agent wrote, which may run an earlier release with more fields."""
+    """The task that the agent wrote."""
     value = json.loads(data)
-    known = ({key.name: item[key.name] for key in fields(Subject)} for item in value["workers"])
-    workers = tuple(Subject(**{**item, "lines": tuple(item["lines"])}) for item in known)
+    workers = tuple(Subject(**{**item, "lines": tuple(item["lines"])}) for item in value["workers"])
     return Task(**{**value, "workers": workers})
 
 

@@ -149,7 +149,7 @@ class ProgramRunner:
         self.termination.poll(now, self._signals, peers)
         self.group.terminated = self._terminated
         with contained("shared memory"):
-            if self._shared_memory.restore(now, self.workload._reinstall):  # noqa: SLF001
+            if self._shared_memory.restore(now, self.workload.reinstall):
                 self._reporter.notify(Message("agent.shared_memory_removed"))
         self._peer_signalled |= any(SAVE_DUE in beat.health for beat in peers.values())
         exits = self.workload.poll(now, generation, peers, signalled=self.signalled)
@@ -162,7 +162,7 @@ class ProgramRunner:
         evidence, workers = self._evidence, self.workload.watched
         if evidence.collecting:
             for worker in workers:
-                worker.effort._discount_dump()  # noqa: SLF001
+                worker.effort.discount_dump()
         if generation == self._generation:
             evidence.collect_after_crash(workers, generation, now)
         control = None if self._signals.terminated else control

@@ -55,7 +55,7 @@ class NodeReporter:
     def start(self) -> None:
         """On NFS 4, keep the heartbeat going while the loop is blocked."""
         if is_nfs4(str(self._run.path)):
-            repeat = self.heartbeat._repeat_while_blocked  # noqa: SLF001
+            repeat = self.heartbeat.repeat_while_blocked
             threading.Thread(target=repeat, name="heartbeat", daemon=True).start()
 
     def log(self, text: str) -> None:

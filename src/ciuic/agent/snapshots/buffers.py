@@ -55,7 +55,7 @@ class Buffer:
     def size(self) -> int:
         return os.fstat(self.descriptor).st_size
 
-    def _for_reader(self) -> "Buffer":
+    def for_reader(self) -> "Buffer":
         """The same file, opened again: `_has_readers` cannot see those who share this descriptor."""
         reader = Buffer.__new__(Buffer)
         with _opening:
@@ -63,7 +63,7 @@ class Buffer:
             reader.descriptor = os.open(f"/proc/self/fd/{self.descriptor}", os.O_RDONLY)
         return reader
 
-    def _discard(self) -> None:
+    def discard(self) -> None:
         """Free the pages now, unless a rank is loading them. Ranks and their forks may still have them mapped."""
         with _opening:
             self._discarded = True

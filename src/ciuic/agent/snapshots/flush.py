@@ -32,9 +32,9 @@ class Flush:
         self._followed = 0  # its number
         self._one_at_a_time = threading.Lock()
         peers.handlers.update(freeze=self._freeze, outcome=self._outcome)
-        state._write_first = self._write_first  # noqa: SLF001
+        state.write_first = self.write_first
 
-    def _write_first(self) -> None:
+    def write_first(self) -> None:
         """Returns at once. The snapshots stay until the newest is written."""
 
         def write() -> None:
@@ -50,7 +50,7 @@ class Flush:
         if not order and not self._needed_before_leaving():
             return
         if order.startswith(EARLY):
-            self._state._refresh()  # noqa: SLF001
+            self._state.refresh()
         with self._state.frozen(), self._one_at_a_time:
             self._state.inventory()
             unchanged = self._covered == self._state.store.changes

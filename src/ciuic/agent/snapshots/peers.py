@@ -69,7 +69,7 @@ class Peers:
             found.update(nfs.names(self._settings.place.snapshot_servers))
         return sorted(found)
 
-    def _has_listened(self, node: str) -> bool:
+    def has_listened(self, node: str) -> bool:
         return nfs.exists(self._settings.place.snapshot_servers / node)
 
     def ask(self, node: str, request: Fields) -> Fields:

@@ -65,7 +65,7 @@ class Replication:
 
     def _transfer(self, target: str, part: Part, copies: Mapping[str, Copy], keep: str) -> None:
         deadline = time.monotonic() + SILENCE_S
-        while not self._target and not self._peers._has_listened(target) and time.monotonic() < deadline:  # noqa: SLF001
+        while not self._target and not self._peers.has_listened(target) and time.monotonic() < deadline:
             time.sleep(0.05)  # it learns of the first generation at the same time as this node
         files = {file: (copy.size, copy.checksums) for file, copy in copies.items()}
         with self._peers.connection(target) as channel:
@@ -109,7 +109,7 @@ class Replication:
         part, files = from_json(Part, request["part"]), request["files"]
         sizes = {file: files[file][0] for file in part.files}
         if "training" in part.manifest.facts and not request["keep"]:
-            self._state.store._count_anew()  # noqa: SLF001
+            self._state.store.count_anew()
         copies = self._state.reserve(part.name, part.rank, sizes, keep=request["keep"], replica=True)
         try:
             channel.send({})

@@ -42,7 +42,7 @@ class RestoreHandlers:
         copy = self._local_copy(request)
         if copy.rank == request["rank"]:
             copy.borrowed = False
-        return Reply(buffers=[copy.buffer._for_reader()])  # noqa: SLF001
+        return Reply(buffers=[copy.buffer.for_reader()])
 
     def _local_copy(self, request: Fields) -> Copy:
         name, file, reasons = request["name"], request["file"], []
@@ -88,7 +88,7 @@ class RestoreHandlers:
                 passed |= {file: True} if self._verified(name, file, generation) else {}
         return Reply({"passed": passed})
 
-    def _verify_ahead(self, generation: int) -> None:
+    def verify_ahead(self, generation: int) -> None:
         """While the workers are replaced: check this node's newest parts, which they will probably ask for."""
         parts = [part for part in self._state.inventory().parts if part.node == self._state.settings.node]
         newest = max((part.name for part in parts), key=lambda name: (position(name), name), default="")

@@ -54,7 +54,7 @@ class Server:
             "begin": self._writing.begin,
             "commit": self._writing.commit,
             "sealed": self._writing.sealed,
-            "await_off": lambda request: Reply({"reason": state._await_off(request["wait_s"])}),  # noqa: SLF001
+            "await_off": lambda request: Reply({"reason": state.await_off(request["wait_s"])}),
             "free": self._free,
             "switch_off": self._switch_off,
             "find": restoring.find,
@@ -76,7 +76,7 @@ class Server:
             self._state.follow(plan)
             self._new_plan.set()
         if "verify" in command:
-            spawn(self._restoring._verify_ahead, command["verify"])  # noqa: SLF001
+            spawn(self._restoring.verify_ahead, command["verify"])
         if "flush" in command:
             spawn(self._run_flush, command["flush"], command["order"])
 
@@ -136,7 +136,7 @@ class Server:
             if (held := self._state.store.held_bytes) >= LARGE:
                 self._held = (time.monotonic(), held)
             with contextlib.suppress(OSError, ValueError):
-                wait_s = self._state._avert_oom()  # noqa: SLF001
+                wait_s = self._state.avert_oom()
                 if time.monotonic() >= next_at:
                     next_at = time.monotonic() + _PRESSURE_S
                     self._state.relieve_pressure()

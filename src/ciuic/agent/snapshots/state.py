@@ -29,7 +29,6 @@ from ciuic_hook.shared.snapshots.names import LARGE
 
 _PLAN_WAIT_S = 5.0  # a worker may be faster than the agent's message about its generation
 _FROZEN_WAIT_S, _FRESH_WAIT_S = 30.0, 10.0
-_AWAITS_CHECKPOINT = "snapshot_program.awaits_checkpoint"  # from ranks of 0.2; it ends within a training
 _AFTER_OOM = Message("snapshot_server.after_oom")
 _GROWTH = 1.05  # of a part, before it must be admitted again
 _NEAR_SHARE = 0.1  # of a limit; more than the margin, since a heartbeat is seconds older than a kill
@@ -61,7 +60,7 @@ class State:
         self._frozen = self._hashing = 0
         self._incoming = 0  # bytes of the fetches under way
         self._most_members = 0
-        self._write_first: Callable[[], None] = lambda: None  # before a state that has grown is refused
+        self.write_first: Callable[[], None] = lambda: None  # before a state that has grown is refused
         self._wanted = False  # the ranks are to take a snapshot whenever they can
         self._changed = threading.Condition()
 
@@ -70,7 +69,7 @@ class State:
             if plan.generation != self.plan.generation:
                 self.off, self._own, self._replicas = "", {}, {}
                 if plan.after_oom and not self._frozen:
-                    self.store._keep_one()  # noqa: SLF001
+                    self.store.keep_one()
             self.plan = plan
             self._most_members = max(self._most_members, len(plan.members))
             self._changed.notify_all()
@@ -123,8 +122,6 @@ class State:
     def admit(self, parts: Mapping[int, int], *, replica: bool) -> None:
         """Make sure that parts of these ranks and sizes fit. Own parts displace replicas."""
         with self._changed:
-            if code_of(self.off) == _AWAITS_CHECKPOINT:
-                self.off = ""
             if (
                 not replica
                 and code_of(self.off) == "snapshot_server.no_room"
@@ -144,7 +141,7 @@ class State:
                 self._drop_replicas()
                 reason = reason if replica else self._shortage()
             if reason and not replica:
-                self._write_first()
+                self.write_first()
                 self.switch_off(reason)
             if reason:
                 raise SnapshotError(reason)
@@ -174,7 +171,7 @@ class State:
         held = self.store.held_bytes
         self._relieve(read_limits(self.settings, held) if held else [], held, urgent=False)
 
-    def _avert_oom(self) -> float:
+    def avert_oom(self) -> float:
         """The same for the kernel's limits alone, which are quick to read. Returns the seconds to the next check."""
         held, limits = self.store.held_bytes, enforced_limits()
         self.near_limit = any(limit.left < limit.total * _NEAR_SHARE for limit in limits)
@@ -198,16 +195,16 @@ class State:
                     self.store.clear(self.off)
                     self.notes.put(Message("snapshot_server.write_abandoned"))
             elif not (self.store.drop_borrowed() or on_trial or self._drop_replicas()):
-                halved = self.store._keep_one()  # noqa: SLF001
+                halved = self.store.keep_one()
                 if self._own or not halved:  # else a restart is loading, and that may be enough for it
-                    self._write_first()
+                    self.write_first()
                     self.switch_off(reason)
 
-    def _await_off(self, wait_s: float) -> str:
+    def await_off(self, wait_s: float) -> str:
         """A rank asks once it has loaded, and before it reads its state for a snapshot."""
         with self._changed:
             if self.plan.after_oom and not self.off:
-                self._write_first()
+                self.write_first()
                 self.switch_off(_AFTER_OOM)
             return self._changed.wait_for(lambda: self.off, wait_s)
 
@@ -220,8 +217,7 @@ class State:
 
     def switch_off(self, reason: str) -> None:
         with self._changed:
-            passing = code_of(self.off) == _AWAITS_CHECKPOINT
-            self.off = reason if passing else self.off or reason
+            self.off = self.off or reason
             self._changed.notify_all()
             if not self._frozen:
                 self.store.clear(self.off)
@@ -240,7 +236,7 @@ class State:
                 if self.off:
                     self.switch_off(self.off)
 
-    def _refresh(self) -> None:
+    def refresh(self) -> None:
         """Wait for two more snapshots: a second one begins only when the first is complete on all nodes."""
         with self._changed:
             steps, self._wanted, until = {self.store.step}, True, time.monotonic() + _FRESH_WAIT_S

@@ -179,7 +179,7 @@ class Store:
                 self._remove(name, lambda copy: copy.borrowed)
             return self.held_bytes < before
 
-    def _count_anew(self) -> None:
+    def count_anew(self) -> None:
         """A script's next training begins at step 0, so its replicas are not late."""
         with self._lock:
             self._newest = (*self._newest[:2], 0)
@@ -191,9 +191,9 @@ class Store:
             buffers += [buffer for buffer, _ in self._free.values()]
             self._free.clear()
         with ThreadPoolExecutor(_FREEING) as threads:
-            threads.map(Buffer._discard, buffers)  # noqa: SLF001
+            threads.map(Buffer.discard, buffers)
 
-    def _keep_one(self) -> bool:
+    def keep_one(self) -> bool:
         """The newest that is whole here or being loaded; else the older, which is complete on all nodes.
 
         False if that frees nothing.

@@ -58,9 +58,9 @@ class ActivityMeter:
             stopped_s=self._stopped_s(state, cpu_s, now),
         )
 
-    def _discount_dump(self) -> None:
+    def discount_dump(self) -> None:
         """An idle process writes its stacks and flight recorder on our request, which is no sign of work."""
-        if self._signs and self._signs._discount_dump():  # noqa: SLF001
+        if self._signs and self._signs.discount_dump():
             self._bytes = None
 
     def _stopped_s(self, state: str, cpu_s: float, now: float) -> float | None:

@@ -24,7 +24,7 @@ class CodeRecorder:
     def __init__(self, run: RunDir, attempt: int, config: RunConfig, tell: Callable[[str], None]) -> None:
         self.edited: tuple[str, ...] = ()
         self._run, self._attempt, self._job, self._tell = run, attempt, config.job, tell
-        self._managed = config.managed
+        self.managed = config.managed
         self._code = Code()
         self._named: dict[str, str] = {}
         self._stored: dict[str, str] | None = None  # what code.json holds, if this node writes it
@@ -35,10 +35,10 @@ class CodeRecorder:
 
     def check(self, generation: int, environment: Mapping[str, str]) -> bool:
         """Call it until it returns True, once the processes of the last generation are gone."""
-        if self._managed and self._generation != generation and self._idle(_CHECK_S):
+        if self.managed and self._generation != generation and self._idle(_CHECK_S):
             self._generation = generation
             self._in_thread(lambda: self._compare(environment))
-        return not self._managed or (self._generation == generation and self._idle(_CHECK_S))
+        return not self.managed or (self._generation == generation and self._idle(_CHECK_S))
 
     def start(self, log: Path | None, *, leads: bool) -> None:
         """A cold start: the first node records it, with the hook's `log`. A warm one continues the last."""

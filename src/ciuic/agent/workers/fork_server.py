@@ -288,17 +288,17 @@ def main(arguments: Sequence[str]) -> int:
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    spawner = ForkServer(socket.socket(fileno=int(descriptor)))
+    server = ForkServer(socket.socket(fileno=int(descriptor)))
     why_not = preload(modules[0] if modules else "")
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     # From here on it outlives the agent to clean up. The closed socket tells it, once it runs.
     libc.prctl(_PR_SET_PDEATHSIG, signal.SIGCONT, 0, 0, 0)
-    spawner.report(event="ready", why_not_warm=why_not)
+    server.report(event="ready", why_not_warm=why_not)
     try:
-        spawner.serve()
+        server.serve()
     finally:
-        spawner.kill_all()
+        server.kill_all()
     return 0
 
 

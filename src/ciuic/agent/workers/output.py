@@ -141,7 +141,7 @@ class NodeLog:
         """`add` for a line that has passed `mask`."""
         self._generation = generation
         if rank is None:  # such as a worker's end, which follows its last lines
-            self._take_sample()
+            self.take_sample()
         line = _stamped(generation, rank, text)
         if rank is None or self.limit.admit(rank, line, time.monotonic()):
             self._waiting.append(line)
@@ -153,7 +153,7 @@ class NodeLog:
             if stream:
                 stream.flush()
         if self.limit.due(time.monotonic()):
-            self._take_sample()
+            self.take_sample()
         if self._waiting or self._unwritten:
             self._write()
         self._unsynced |= self._bar.write(self.mask)
@@ -170,7 +170,7 @@ class NodeLog:
         if self.stdout:
             self.stdout.finish(rank)
         if self.stderr:
-            self.stderr._take_sample()  # noqa: SLF001
+            self.stderr.take_sample()
             self.stderr.flush()
 
     def _write(self) -> None:
@@ -185,7 +185,7 @@ class NodeLog:
 
     @contained("node log")  # NFS reports a failed write only now
     def close(self) -> None:
-        self._take_sample()
+        self.take_sample()
         self.unfinished.clear()
         self.flush()
         for stream in (self.stderr, self.stdout):
@@ -195,7 +195,7 @@ class NodeLog:
         if self._bar.descriptor is not None:
             os.close(self._bar.descriptor)
 
-    def _take_sample(self) -> None:
+    def take_sample(self) -> None:
         omitted, lines = self.limit.sample(time.monotonic())
         if omitted:  # with the time of the line after it: logs are merged by time
             note = _stamped(self._generation, None, Message("output.omitted", size=omitted))
@@ -273,7 +273,7 @@ class WorkerOutput:
             with contextlib.suppress(OSError):  # beyond the user's limit: the default size does too
                 fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, _AT_ONCE)
         self._log, self._generation, self._rank = log, generation, rank
-        self._splitter = LineSplitter()
+        self.splitter = LineSplitter()
         self._last: deque[str] = stdout._last if stdout else deque(maxlen=KEPT_LINES)  # noqa: SLF001
         self.errors = WorkerOutput(log, generation, rank, self) if log.stderr and not stdout else None
         self._spool = None if stdout or self.is_file else log.stdout
@@ -286,7 +286,7 @@ class WorkerOutput:
 
     @property
     def last_lines(self) -> tuple[str, ...]:
-        unfinished = (self._log.mask(pipe._splitter.unfinished) for pipe in self.pipes)  # noqa: SLF001
+        unfinished = (self._log.mask(pipe.splitter.unfinished) for pipe in self.pipes)
         return (*self._last, *filter(None, unfinished))[-KEPT_LINES:]
 
     @property
@@ -326,7 +326,7 @@ class WorkerOutput:
         data = os.read(self.reader, size - start)
         if start > position:
             self._log.limit.skip(start - position, time.monotonic())
-            self._splitter, data = LineSplitter(), data.partition(b"\n")[2]
+            self.splitter, data = LineSplitter(), data.partition(b"\n")[2]
         if data:
             self._feed(data)
 
@@ -341,19 +341,19 @@ class WorkerOutput:
                 self._log.stderr.limit.skip(len(data) - len(kept), time.monotonic())
             data = kept
         self.on_data(data)
-        self._take(self._splitter.feed(data) if data else self._splitter.finish())
+        self._take(self.splitter.feed(data) if data else self.splitter.finish())
 
     def close(self) -> None:
         for pipe in self.pipes:
             for _ in range(2):  # a full pipe, and then its end
                 pipe.drain(last=True)
             if pipe.open and not pipe.is_file:
-                pipe._hand_over()  # noqa: SLF001
+                pipe.hand_over()
             pipe._close()  # noqa: SLF001
         self._log.finish(self._rank)
 
     @contained("output")
-    def _hand_over(self) -> None:
+    def hand_over(self) -> None:
         """A process that outlives the worker still has the pipe. It must neither block nor die of SIGPIPE."""
         name, spool = f"{self._generation}-{self._rank}{'' if self._spool else LATE_ERRORS}", self._log.stdout
         target = spool.later_output(name) if spool else os.open(os.devnull, os.O_WRONLY)
@@ -375,12 +375,12 @@ class WorkerOutput:
     def _close(self) -> None:
         if self.open:
             self.open = False
-            self._take(self._splitter.finish())
+            self._take(self.splitter.finish())
             os.close(self.reader)
 
     def _take(self, lines: list[str]) -> None:
         if not self.errors:
-            self._log.unfinished[self._rank] = self._splitter.unfinished
+            self._log.unfinished[self._rank] = self.splitter.unfinished
         for line in mask_lines(lines, self._log.mask):
             rank = None
             with contained("transcript"):
@@ -395,6 +395,6 @@ def continue_output(output: WorkerOutput, generation: int) -> None:
     """The same pipe serves another generation, to which the dead ranks' last lines do not belong."""
     output.drain()
     for pipe in output.pipes:
-        pipe._take(pipe._splitter.finish())  # noqa: SLF001
+        pipe._take(pipe.splitter.finish())  # noqa: SLF001
         pipe._generation = generation  # noqa: SLF001
     output._last.clear()  # noqa: SLF001

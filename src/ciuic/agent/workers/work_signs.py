@@ -38,7 +38,7 @@ class WorkSigns:
         self._last: _Sample | None = None
         self._compared = self._dumped = False
 
-    def _discount_dump(self) -> bool:
+    def discount_dump(self) -> bool:
         """Take the I/O up to the next sample for a stack dump's. False, and no effect, unless it has only been idle."""
         self._dumped = self._compared and self._active_at == self._since
         return self._dumped

@@ -77,7 +77,7 @@ class Workload:
             self.changed |= worker.alive and worker.poll(now)
         return self._group.poll()
 
-    def _reinstall(self) -> None:
+    def reinstall(self) -> None:
         """What the agent had put into shared memory for the program has been removed."""
 
     def reset_after_suspension(self, now: float) -> None:

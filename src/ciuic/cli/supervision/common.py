@@ -65,10 +65,10 @@ def read(root: Path | None, name: str, now: float, slurm: Any, watched: dict[str
 def read_of(run: Any, now: float, slurm: Any, watched: dict[str, Any] | None) -> Any:
     """One observation, without `slurm` of files only; `watched` keeps the observers."""
     from ciuic.supervisor.adapters.readers.rundir import Observer
-    from ciuic.supervisor.view.load import read as look
+    from ciuic.supervisor.view.load import read as read_run
 
     observer = None if watched is None else watched.setdefault(run.run_id, Observer(run))
-    return look(run, now, time.monotonic(), slurm=slurm, observer=observer)
+    return read_run(run, now, time.monotonic(), slurm=slurm, observer=observer)
 
 
 def find(root: Path | None, name: str) -> Any:

@@ -44,7 +44,7 @@ class Terminal:
             while rest and select.select([], [1], []):  # the caller's pipe may be non-blocking
                 rest = rest[os.write(1, rest) :]
         except (BrokenPipeError, ConnectionResetError):
-            self._discard(sys.stdout)
+            self.discard(sys.stdout)
 
     def say(self, message: str) -> None:
         start, self._in_line = "\n" * self._in_line, False
@@ -80,9 +80,9 @@ class Terminal:
             stream.write(text)
             stream.flush()
         except OSError:  # else the interpreter would fail to flush it at exit, and change the exit code
-            self._discard(stream)
+            self.discard(stream)
 
-    def _discard(self, stream: TextIO) -> None:
+    def discard(self, stream: TextIO) -> None:
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), stream.fileno())
         if stream is sys.stdout:

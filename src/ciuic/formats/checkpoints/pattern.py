@@ -82,7 +82,7 @@ class CheckpointPattern:
         inside = {index for start, end in spans for index in range(start, end)}
         return re.sub(r"\d+", lambda run: _shown(run, inside), path), inside
 
-    def _certain_step(self, checkpoint: str, *, by_expression: bool) -> int | None:
+    def certain_step(self, checkpoint: str, *, by_expression: bool) -> int | None:
         """Without an expression: of the numbers in its name, the one after `step` or `iter`, or else the only one."""
         path = str(Path(checkpoint, *self._marker))
         if by_expression:

@@ -133,7 +133,7 @@ class Protection:
         )
         return next((at for at in places if os.path.isdir(at) and not damaged(save, at, exact=False)), "")
 
-    def _intact(self, save: LedgerEntry) -> str:
+    def intact(self, save: LedgerEntry) -> str:
         """As `find`, but not a link that was written through."""
         place = self.find(save)
         return place if place and not damaged(save, place) else ""
@@ -252,7 +252,7 @@ class Protection:
     def restore(self, save: LedgerEntry, *, link: bool, set_aside: bool = True) -> bool:
         """Put back what is damaged; whether the checkpoint is whole now. Replaced files are set aside."""
         names = damaged(save)
-        place = self._intact(save) if names else ""
+        place = self.intact(save) if names else ""
         if not place:
             return not names
         if not os.path.lexists(main_path(save)):  # the earlier ones may have gone with it
@@ -297,7 +297,7 @@ class Protection:
                 remove_copies(store, training, lambda name: not until or name < until, part)
             remove_copies(store, training, lambda name: name not in but and (not until or name < until))
 
-    def _release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
+    def release_all(self, trainings: Collection[str], folders: Iterable[str], but: Collection[str]) -> None:
         """As `release` for each training, with one listing of each place."""
         for store in self._all_stores(folders):
             for training in names_in(os.path.join(store, RECORDS)):
@@ -306,7 +306,7 @@ class Protection:
                 if training in trainings:
                     remove_copies(store, training, lambda name: name not in but)
 
-    def _tighten(self, folders: Iterable[str]) -> None:
+    def tighten(self, folders: Iterable[str]) -> None:
         """Earlier releases left these open to other users."""
         for store in (*self._all_stores(folders), os.path.join(self._run, "restored")):
             tighten(store)

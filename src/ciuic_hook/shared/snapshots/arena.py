@@ -111,7 +111,7 @@ class Arena:
 
 def check_kept(descriptor: int) -> None:
     """Raises once the server has taken a memory file back, since any access would allocate it again."""
-    if descriptor >= 0 and not os.fstat(descriptor).st_mode & stat.S_IWUSR:  # see `Buffer._discard`
+    if descriptor >= 0 and not os.fstat(descriptor).st_mode & stat.S_IWUSR:  # see `Buffer.discard`
         raise SnapshotError("the node needs the memory")
 
 

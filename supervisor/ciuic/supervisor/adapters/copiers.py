@@ -43,7 +43,7 @@ class LastCopies:
             return False
         mark = (newest.step, newest.attempt, newest.generation)
         reports = [read_report(self._run, kind) for kind in kinds]
-        return any(report is None or not report._covers(mark, newest.stamp) for report in reports)  # noqa: SLF001
+        return any(report is None or not report.covers(mark, newest.stamp) for report in reports)
 
 
 class Copiers:

@@ -71,8 +71,8 @@ class Queues:
             return QueueReading(state=JobState.GONE, reason=Message("detect.no_attempt"))
         job = Job(run=run, attempt=attempt, job_id=job_id)
         if not executor_of(config.job).scheduler:
-            return look_of(self.client(config).poll([job])[job.key], 0.0)
-        return self._look_slurm(job, config.supervisor.queue_s)
+            return reading_of(self.client(config).poll([job])[job.key], 0.0)
+        return self._poll_slurm(job, config.supervisor.queue_s)
 
     def forget(self, run: RunDir) -> None:
         """This run needs no more answers."""
@@ -82,7 +82,7 @@ class Queues:
         """A run waits for Slurm's word: the next question is asked soon, unless Slurm answers nobody."""
         self._hurried = True
 
-    def _look_slurm(self, job: Job, queue_s: float) -> QueueReading:
+    def _poll_slurm(self, job: Job, queue_s: float) -> QueueReading:
         now = self._clock()
         if self._wanted.get(job.key) != job:
             self.forget(job.run)  # earlier attempts are over
@@ -114,7 +114,7 @@ class Queues:
         if known.seen.state is JobState.GONE and job.job_id and now - self._wanted_at[job] < _SETTLE_S:
             reason = Message("daemon.job_not_listed", reason=known.seen.reason)
             return QueueReading(state=JobState.UNKNOWN, reason=reason, job_id=job.job_id)
-        return look_of(known.seen, age)
+        return reading_of(known.seen, age)
 
     @property
     def _slowed(self) -> bool:
@@ -143,7 +143,7 @@ class Queues:
         self._known = kept | {job: _Known(seen=seen, at=at) for job, seen in found.items()}
 
 
-def look_of(seen: JobSeen, age_s: float) -> QueueReading:
+def reading_of(seen: JobSeen, age_s: float) -> QueueReading:
     return QueueReading(**vars(seen), age_s=age_s)
 
 

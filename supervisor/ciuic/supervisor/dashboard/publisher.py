@@ -83,7 +83,7 @@ class DashboardPublisher:
             self._wake.clear()
             if self._ticked_at:
                 self._track(time.monotonic())
-                self._paint_due(time.monotonic())
+                self._build_due(time.monotonic())
 
     def _track(self, now: float) -> None:
         """Also of runs that nobody looks at: whoever comes wants to know since when."""
@@ -98,7 +98,7 @@ class DashboardPublisher:
                     self._tracks[name].add(shown)
                 _breathe()
 
-    def _paint_due(self, now: float) -> None:
+    def _build_due(self, now: float) -> None:
         with self._lock:
             channels = dict(self._channels)
         due = {
@@ -113,16 +113,16 @@ class DashboardPublisher:
             if channel.viewers == 0 and now - channel.wanted_at > _UNWANTED_S:
                 self._forget(name)
             else:
-                self._paint(name, channel, runs)
+                self._build(name, channel, runs)
 
-    def _paint(self, name: str, channel: Channel, runs: dict[str, RunSeen]) -> None:
+    def _build(self, name: str, channel: Channel, runs: dict[str, RunSeen]) -> None:
         """One picture. Whatever is wrong with a run's files is told once, and costs the others nothing."""
         ticked_at, began, unfinished = self._ticked_at, time.thread_time(), False
         try:
             if name == FLEET:
                 channel.show(fleet(runs.values()), ticked_at, time.time())
             else:
-                unfinished = self._paint_run(name, channel, runs.get(name), ticked_at)
+                unfinished = self._build_run(name, channel, runs.get(name), ticked_at)
             self._trouble.pop(name, None)
         except Exception as error:  # a thread's edge: the page must not end with one file
             what = f"{type(error).__name__}: {error}"
@@ -134,14 +134,14 @@ class DashboardPublisher:
         rest_s = min(_LONGEST_S, max(_EVERY_S, _REST * (time.thread_time() - began)))
         self._due_at[name] = time.monotonic() + (0.0 if unfinished else rest_s)
 
-    def _paint_run(self, name: str, channel: Channel, seen: RunSeen | None, ticked_at: float) -> bool:
+    def _build_run(self, name: str, channel: Channel, seen: RunSeen | None, ticked_at: float) -> bool:
         """Whether more of the metrics is to be read at once."""
         if seen is None:  # removed
             self._forget(name)
             return False
         picture = self._pictures.setdefault(name, RunPageData(self._root.run(name), _breathe))
         looked_at = seen.seen_at if seen.shown and not seen.state.final else None
-        painted = picture.paint(seen)
+        painted = picture.build(seen)
         if name in self._tracks:
             painted["track"] = self._tracks[name].picture()
         channel.show(painted, looked_at or ticked_at, time.time())
@@ -154,6 +154,7 @@ class DashboardPublisher:
             channel = self._channels.pop(name, None)
         self._pictures.pop(name, None)
         self._due_at.pop(name, None)
+        self._trouble.pop(name, None)
         if channel is not None:
             channel.close()
 

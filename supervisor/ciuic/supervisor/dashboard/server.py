@@ -68,7 +68,7 @@ class Server(ThreadingHTTPServer):
 
     def __init__(self, place: Place, publisher: DashboardPublisher) -> None:
         self.address_family = socket.AF_INET6 if ":" in place.host else socket.AF_INET
-        self.door, self.publisher = Authenticator(place), publisher
+        self.authenticator, self.publisher = Authenticator(place), publisher
         self.files = _files()
         self.ended = False
         self.viewers = threading.BoundedSemaphore(_MOST_VIEWERS)
@@ -116,7 +116,7 @@ class _Handler(BaseHTTPRequestHandler):
         query = dict(parse_qsl(asked.query.replace("+", "%2B"), max_num_fields=8))  # a token may have a plus
         if "token" in query:
             self._let_in(query)
-        elif not self.server.door.opens(self.headers.get("Cookie", "")):
+        elif not self.server.authenticator.opens(self.headers.get("Cookie", "")):
             self._deny()
         else:
             self._answer(asked, query)
@@ -130,7 +130,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._say(HTTPStatus.FORBIDDEN, _DENIED.format(*said("token-required")))
 
     def _let_in(self, query: Mapping[str, str]) -> None:
-        if cookie := self.server.door.cookie_for(query["token"]):
+        if cookie := self.server.authenticator.cookie_for(query["token"]):
             place = f"./?{urlencode({'lang': query['lang']})}" if "lang" in query else "./"
             self._send(HTTPStatus.SEE_OTHER, b"", {"Location": place, "Set-Cookie": cookie})
         else:

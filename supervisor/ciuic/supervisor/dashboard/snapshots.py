@@ -53,7 +53,7 @@ class RunPageData:
         """Whether more of the metrics is to be read."""
         return self._curves.behind > 0
 
-    def paint(self, seen: RunSeen) -> dict[str, Any]:
+    def build(self, seen: RunSeen) -> dict[str, Any]:
         """The picture of this poll.
 
         Raises:

@@ -27,7 +27,7 @@ from ciuic.supervisor.core.alerting.outbox import (
 from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
 from ciuic.supervisor.core.model.actions import Wait
 from ciuic.supervisor.notify.http import AlertText, Answer
-from ciuic.supervisor.notify.webhooks import Webhook, robot_for, scrub_keys
+from ciuic.supervisor.notify.webhooks import Webhook, scrub_keys, webhook_for
 
 _KEPT_S = 3600.0
 
@@ -128,7 +128,7 @@ class AlertDispatcher:
             return
         self._drop_undeliverable(journal, self._runs[journal.run.run_id])
         for receiver in in_effect(receivers, self._environment, self._language):
-            bot = robot_for(receiver, self._environment)
+            bot = webhook_for(receiver, self._environment)
             channel = self._channel(receiver)
             if bot.problem or channel.parts:
                 continue
@@ -226,7 +226,7 @@ class AlertDispatcher:
 
     def _drop_undeliverable(self, journal: EventLog, run: _RunOutbox) -> None:
         """Record a permanent failure for alerts whose receiver has no key or no longer exists."""
-        problems = {item.name: robot_for(item, self._environment).problem for item in run.receivers}
+        problems = {item.name: webhook_for(item, self._environment).problem for item in run.receivers}
         for state in list(journal.history.outbox.values()):
             name = state.receiver or (run.receivers[0].name if run.receivers else "")
             missing = (

@@ -12,7 +12,7 @@ from ciuic.config.sections.alerts import Receiver
 from ciuic.messages import Message, code_of, localize, text
 from ciuic.supervisor.core.alerting.providers import DeliveryResult, classify
 from ciuic.supervisor.notify.http import AlertText
-from ciuic.supervisor.notify.webhooks import robot_for
+from ciuic.supervisor.notify.webhooks import webhook_for
 
 # (service, its error code) -> message code of the fix.
 HINT_CODES = {
@@ -62,14 +62,14 @@ def try_receivers(
 
 
 def _try(receiver: Receiver, environment: Mapping[str, str], lang: str) -> Trial:
-    robot = robot_for(receiver, environment)
-    if robot.problem:
+    webhook = webhook_for(receiver, environment)
+    if webhook.problem:
         hint = localize(Message("alert_test.export_key", variable=receiver.key_env), lang)
-        if code_of(robot.problem) == "install.missing_extra":
+        if code_of(webhook.problem) == "install.missing_extra":
             hint = localize(Message("alert_test.install_extra"), lang)
-        return Trial(receiver=receiver.name, delivered=False, reason=robot.problem, hint=hint)
+        return Trial(receiver=receiver.name, delivered=False, reason=webhook.problem, hint=hint)
     body = receiver.keyword + text("alert_test.message", receiver.language, host=os.uname().nodename)
-    answer = robot.send(AlertText(text=body, title=body, mentions=tuple(receiver.mention)))
+    answer = webhook.send(AlertText(text=body, title=body, mentions=tuple(receiver.mention)))
     good = classify(answer.errcode, answer.status, service=receiver.service) is DeliveryResult.SENT
     hint = "" if good else localize(_hint(receiver, answer.status, answer.errcode or 0), lang)
     return Trial(receiver=receiver.name, delivered=good, reason=answer.reason, hint=hint)

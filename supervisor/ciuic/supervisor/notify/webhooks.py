@@ -61,7 +61,7 @@ class Webhook(ABC):
         """The key itself, "" when the variable holds none."""
 
     @abstractmethod
-    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         """One message, cut to the published limit. Never raises for what a network can do."""
 
     @property
@@ -105,11 +105,11 @@ class WeComWebhook(Webhook):
     def _key(self) -> str:
         return _from_query(self._value, "key")
 
-    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
-        content: dict[str, Any] = {"content": self._cut(letter.text)}
-        if letter.mentions:
-            content["mentioned_list"] = list(letter.mentions)
-        if phones := [name for name in letter.mentions if name.isdigit()]:  # a user id may be digits too
+    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+        content: dict[str, Any] = {"content": self._cut(alert_text.text)}
+        if alert_text.mentions:
+            content["mentioned_list"] = list(alert_text.mentions)
+        if phones := [name for name in alert_text.mentions if name.isdigit()]:  # a user id may be digits too
             content["mentioned_mobile_list"] = phones
         url = f"{self._base()}/cgi-bin/webhook/send"
         body = {"msgtype": "text", "text": content}
@@ -127,10 +127,10 @@ class FeishuWebhook(Webhook):
             return _plain(self._value)
         return urlsplit(self._value).path.rpartition("/hook/")[2].strip("/")
 
-    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         names = {"@all": "all"}
-        marks = "".join(f'<at user_id="{names.get(name, name)}"></at>' for name in letter.mentions)
-        body: dict[str, Any] = {"msg_type": "text", "content": {"text": self._cut(letter.text) + marks}}
+        marks = "".join(f'<at user_id="{names.get(name, name)}"></at>' for name in alert_text.mentions)
+        body: dict[str, Any] = {"msg_type": "text", "content": {"text": self._cut(alert_text.text) + marks}}
         if self._secret:
             stamp = str(int(time.time()))
             digest = hmac.new(f"{stamp}\n{self._secret}".encode(), b"", hashlib.sha256).digest()
@@ -146,17 +146,17 @@ class DingTalkWebhook(Webhook):
     def _key(self) -> str:
         return _from_query(self._value, "access_token")
 
-    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
-        people = [name for name in letter.mentions if name != "@all"]
+    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+        people = [name for name in alert_text.mentions if name != "@all"]
         # A person is only mentioned whose mark stands in the text.
         marks = "".join(f" @{name}" for name in people)
         body = {
             "msgtype": "text",
-            "text": {"content": self._cut(letter.text) + marks},
+            "text": {"content": self._cut(alert_text.text) + marks},
             "at": {
                 "atUserIds": people,
                 "atMobiles": [name for name in people if name.isdigit()],
-                "isAtAll": "@all" in letter.mentions,
+                "isAtAll": "@all" in alert_text.mentions,
             },
         }
         params = {"access_token": self._key}
@@ -178,16 +178,16 @@ class GenericWebhook(Webhook):
     def _key(self) -> str:
         return self._value if self._value.startswith(("http://", "https://")) else ""
 
-    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         body = {
             "version": 1,
             "source": "ciuic",
-            "severity": letter.severity,
-            "title": without_mentions(letter.title),
-            "text": self._cut(letter.text),
-            "runs": list(letter.runs),
-            "mentions": list(letter.mentions),
-            "maybe_duplicate": letter.maybe_duplicate,
+            "severity": alert_text.severity,
+            "title": without_mentions(alert_text.title),
+            "text": self._cut(alert_text.text),
+            "runs": list(alert_text.runs),
+            "mentions": list(alert_text.mentions),
+            "maybe_duplicate": alert_text.maybe_duplicate,
         }
         headers = {"Authorization": f"Bearer {self._secret}"} if self._secret else {}
         return send(self._call(self._key, body, timeout_s, headers=headers), by_status)
@@ -205,9 +205,9 @@ class _AppriseWebhook(Webhook):
     def problem(self) -> str:
         return super().problem or missing_extra("apprise")
 
-    def send(self, letter: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
         del timeout_s  # the URL's own `cto` and `rto` apply
-        return notify(self._key, self._cut(letter.text), letter.severity)
+        return notify(self._key, self._cut(alert_text.text), alert_text.severity)
 
 
 _ROBOTS: Mapping[str, type[Webhook]] = {
@@ -219,7 +219,7 @@ _ROBOTS: Mapping[str, type[Webhook]] = {
 }
 
 
-def robot_for(receiver: Receiver, environment: Mapping[str, str]) -> Webhook:
+def webhook_for(receiver: Receiver, environment: Mapping[str, str]) -> Webhook:
     """The receiver's bot with its key from the environment, which is read now and kept by the bot only."""
     return _ROBOTS[receiver.service](receiver, environment)
 
@@ -228,7 +228,7 @@ def scrub_keys(text: str, receivers: Mapping[str, Receiver], environment: Mappin
     """The text without the keys and secrets of these receivers, whole or as parts of their URLs."""
     found: list[str] = []
     for receiver in receivers.values():
-        found += robot_for(receiver, environment).secrets
+        found += webhook_for(receiver, environment).secrets
     return scrub(text, tuple(found))
 
 

@@ -93,7 +93,7 @@ class Copier:
             return source
         self._say(sending=copy_name(source), sent=0, total=sum(size for size, _ in source.files.values()))
         if isinstance(store, FolderStore):
-            store._make_private()  # noqa: SLF001
+            store.make_private()
         with pinned(self._run, source, f"for-{self._kind}") as place:
             found = described(self._run, self._config, entries, source, place)
             self._sender(store).send(found, copy_name(source))

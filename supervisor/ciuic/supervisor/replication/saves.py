@@ -20,7 +20,7 @@ from ciuic_hook.shared.saves.protection import Protection, damaged
 def pinned(run: RunDir, save: LedgerEntry, holder: str) -> Iterator[Path]:
     """A directory with the files of `save`, as links of our own: the program's next save removes the others."""
     protection, pin = Protection(str(run.path)), replace(save, training=holder)
-    place = protection._intact(save) or save.folder  # noqa: SLF001
+    place = protection.intact(save) or save.folder
     protection.release(holder, [save.folder])
     try:
         with contextlib.suppress(OSError):  # without links, a change is still noticed

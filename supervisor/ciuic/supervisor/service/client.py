@@ -30,7 +30,7 @@ from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.messages.translation import translate_answer
 from ciuic.supervisor.core.policy.commands.silences import heard
 from ciuic.supervisor.notify.http import TIMEOUT_S
-from ciuic.supervisor.service.daemon import make_world
+from ciuic.supervisor.service.daemon import make_services
 from ciuic.supervisor.service.reconcile import RunReconciler
 from ciuic.supervisor.service.takeover import Takeover
 from ciuic.system.files import FileLock, lock_is_held
@@ -165,8 +165,8 @@ def _ourselves(
     say(Message("request.no_supervisor"))
     logged: list[str] = []  # in one iteration; a refusal is printed without them
     own = has_own_supervisor(run)  # its jobs start where its command runs, which may not be here
-    services = replace(make_world(leadership, logged.append), dedicated=own, submits=not own)
-    supervision, takeover = RunReconciler(run, services), None
+    services = replace(make_services(leadership, logged.append), dedicated=own, submits=not own)
+    reconciler, takeover = RunReconciler(run, services), None
     try:
         while time.monotonic() < deadline:
             leadership.check()
@@ -175,7 +175,7 @@ def _ourselves(
                 with contextlib.suppress(OSError, ValueError):  # the tick reports a damaged directory
                     takeover = takeover or Takeover(run)
                     takeover.poll(watch.history)
-            supervision.tick()
+            reconciler.tick()
             done = watch.poll()
             if done is not None and not done.ok:
                 logged.clear()
@@ -185,21 +185,21 @@ def _ourselves(
                 return done
             if done is None and (outcome := watch.meanwhile(watch.history)):
                 return outcome
-            time.sleep(max(_POLL_S, min(1.0, supervision.due_at - time.monotonic())))
-        pending = aside(Message("request.timed_out"), _unheard(supervision))
+            time.sleep(max(_POLL_S, min(1.0, reconciler.due_at - time.monotonic())))
+        pending = aside(Message("request.timed_out"), _unheard(reconciler))
         text = Message("request.outcome_and_state", outcome=pending, state=watch.where)
         return Outcome(ok=False, text=text, open=watch.poll() is None)
     finally:
         services.alerts.wait(TIMEOUT_S + 1)
-        supervision.release()
+        reconciler.release()
         leadership.release()
         for line in logged:
             say(line)
 
 
-def _unheard(supervision: RunReconciler) -> str:
+def _unheard(reconciler: RunReconciler) -> str:
     """Why the job state is unavailable; empty if it is known."""
-    job = supervision.shown.observation.job if supervision.shown else None
+    job = reconciler.shown.observation.job if reconciler.shown else None
     return job.reason if job and job.state is JobState.UNKNOWN else ""
 
 

@@ -92,13 +92,13 @@ class Daemon:
         self._runs: dict[str, RunReconciler] = {}
         self._discovered_at: float | None = None
         self._turn = Turn()
-        self._lanes = RoundPool(self._turn, _PATIENCE_S)
+        self._pool = RoundPool(self._turn, _PATIENCE_S)
         self._probes = 0
         self._costs: dict[str, float] = {}  # run → processor time of a round, smoothed
         # Runs whose round does not come back → since when (monotonic), and whether that was told.
         self._late: dict[str, tuple[float, bool]] = {}
         self._ping = Ping(os.environ, options.ping_s, say, clocks.monotonic)
-        self._services = make_world(
+        self._services = make_services(
             leadership, say, lambda: [run.history for run in self._runs.values()], self._turn, clocks
         )
         self._deleted = DeletedRuns(self._services.alerts, clocks.wall, self._services.say)
@@ -136,9 +136,9 @@ class Daemon:
         if nfs.exists(self._root.supervisor(os.getuid()).lock):
             return
         time.sleep(_DISCOVER_S)
-        for name, supervision in list(self._runs.items()):
+        for name, reconciler in list(self._runs.items()):
             self._services.alerts.leave(name)
-            if not nfs.exists(supervision.run.config):
+            if not nfs.exists(reconciler.run.config):
                 self._drop(name)
         deadline = self._now() + TIMEOUT_S
         while self._deleted.pending and self._now() < deadline:
@@ -147,12 +147,12 @@ class Daemon:
 
     def _drop(self, name: str) -> None:
         """Its directory is gone."""
-        supervision = self._runs.pop(name)
-        known = supervision._last_known  # noqa: SLF001
-        supervision.release()
+        reconciler = self._runs.pop(name)
+        known = reconciler._last_known  # noqa: SLF001
+        reconciler.release()
         self._costs.pop(name, None)
         if known is not None:
-            self._deleted.add(supervision.run, *known)
+            self._deleted.add(reconciler.run, *known)
 
     def _timed_rounds(self, stop: StopSignal) -> None:
         began = self._now()
@@ -173,32 +173,32 @@ class Daemon:
         self._leadership.check()
         self._leadership.beat()
         self._discover()
-        for name, supervision in self._runs.items():
-            if self._now() >= supervision.due_at and not stop.asked:
-                self._lanes.run(name, partial(self._paced_round, name, supervision))
+        for name, reconciler in self._runs.items():
+            if self._now() >= reconciler.due_at and not stop.asked:
+                self._pool.run(name, partial(self._paced_round, name, reconciler))
                 self._notify("WATCHDOG=1")  # after each: many runs on a slow file system take long together
         self._deleted.deliver()
         self._tell_of_late()
         silent = any(told for _, told in self._late.values())
-        broken = any(supervision.broken for supervision in self._runs.values())
+        broken = any(reconciler.broken for reconciler in self._runs.values())
         self._ping.beat(healthy=not (silent or broken))
 
-    def _paced_round(self, name: str, supervision: RunReconciler) -> None:
+    def _paced_round(self, name: str, reconciler: RunReconciler) -> None:
         """All rounds together take no more than their share of a core: with more to see, they come less often."""
         began = time.thread_time()  # of this round's own thread, also where it was left behind
-        supervision.tick()
+        reconciler.tick()
         cost_s = time.thread_time() - began
         # The first round does not count: it also replays the journal and compiles the failure catalogue.
         self._costs[name] = 0.8 * self._costs[name] + 0.2 * cost_s if name in self._costs else 0.0
         all_s = sum(tuple(self._costs.values()))  # at once: rounds that were late end beside us
-        if supervision.recovering:  # for some seconds, up to half a core
-            supervision.due_at = max(supervision.due_at, self._now() + min(_SLOWEST_S, all_s))
+        if reconciler.recovering:  # for some seconds, up to half a core
+            reconciler.due_at = max(reconciler.due_at, self._now() + min(_SLOWEST_S, all_s))
         elif all_s / _SHARE > _UNPACED_S:
-            supervision.due_at = max(supervision.due_at, self._now() + min(_SLOWEST_S, all_s / _SHARE))
+            reconciler.due_at = max(reconciler.due_at, self._now() + min(_SLOWEST_S, all_s / _SHARE))
 
     def _tell_of_late(self) -> None:
         """A run whose files do not answer is put off; whoever reads the log learns of it, and of its return."""
-        now, late = self._now(), self._lanes.late
+        now, late = self._now(), self._pool.late
         for name in set(self._late) - late:
             since, told = self._late.pop(name)
             if told:
@@ -212,8 +212,8 @@ class Daemon:
     def _tell(self, elapsed_s: float) -> None:
         """How we are; ready once every run had a complete poll (one that cannot have it does not keep us for long)."""
         runs = self._runs.values()
-        active = sum(supervision.active for supervision in runs)
-        broken = sorted(name for name, supervision in self._runs.items() if supervision.broken)
+        active = sum(reconciler.active for reconciler in runs)
+        broken = sorted(name for name, reconciler in self._runs.items() if reconciler.broken)
         trouble = f"; reconciliation fails for {', '.join(broken[:3])}" if broken else ""
         trouble += f"; no answer from {', '.join(sorted(self._late)[:3])}" if self._late else ""
         becomes = not self._ready and (
@@ -229,7 +229,7 @@ class Daemon:
         """Take up every run afresh: configuration, journal, observer. No job is touched, and the root stays ours."""
         self._notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         self._services.alerts.wait(TIMEOUT_S + 1)
-        for name in [name for name in self._runs if name not in self._lanes.late]:
+        for name in [name for name in self._runs if name not in self._pool.late]:
             self._runs.pop(name).release()
         self._discovered_at, self._ready = None, False
         self._services.say(Message("daemon.reloading"))
@@ -240,7 +240,7 @@ class Daemon:
             return
         self._discovered_at = now
         found = {run.run_id: run for run in self._listed()}
-        for name in [name for name in self._runs if name not in found and not self._lanes.is_late(name)]:
+        for name in [name for name in self._runs if name not in found and not self._pool.is_late(name)]:
             self._drop(name)
         for name, run in found.items():
             if name not in self._runs:
@@ -263,11 +263,11 @@ class Daemon:
         if 0 < sum(nodes.values()) < _PROBED_NODES:
             self._probes += 1
             name = list(nodes)[self._probes % len(nodes)]
-            self._lanes.run(name, self._runs[name].probe)
+            self._pool.run(name, self._runs[name].probe)
 
     def _pause(self) -> float:
         now = self._now()
-        due = min((supervision.due_at for supervision in self._runs.values()), default=now + _IDLE_S)
+        due = min((reconciler.due_at for reconciler in self._runs.values()), default=now + _IDLE_S)
         return min(_IDLE_S, max(0.01, due - now))
 
     def _finished(self, elapsed_s: float) -> bool:
@@ -287,10 +287,10 @@ class Daemon:
         self._notify("STOPPING=1")
         last_line = self._results() if self._options.until_done else ""
         self._services.alerts.wait(TIMEOUT_S + 1)
-        self._lanes.close()
-        for name, supervision in self._runs.items():
-            if name not in self._lanes.late:  # what hangs ends with this process, and its locks with it
-                supervision.release()
+        self._pool.close()
+        for name, reconciler in self._runs.items():
+            if name not in self._pool.late:  # what hangs ends with this process, and its locks with it
+                reconciler.release()
         self._services.watcher.close()
         if self._page is not None:
             self._page.close()
@@ -340,7 +340,7 @@ def _page(
     return page
 
 
-def make_world(
+def make_services(
     leadership: AnyLeadership,
     say: Callable[[str], None],
     histories: Callable[[], Iterable[History]] = tuple,

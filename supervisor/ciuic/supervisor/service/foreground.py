@@ -131,7 +131,7 @@ class _ForegroundDaemon(Daemon):
         if run is None:
             settled, resting = True, not self._deleted.pending
         else:
-            settled = run.looked and _at_rest(run.run, run.history) and not run._copying  # noqa: SLF001
+            settled = run.looked and _at_rest(run.run, run.history) and not run.copying
             resting = run.resting
         self._ended_s = self._ended_s if settled else elapsed_s
         return settled and (resting or elapsed_s - self._ended_s > _ALERTS_S)

@@ -32,9 +32,9 @@ from ciuic.supervisor.adapters.executor import ActionExecutor
 from ciuic.supervisor.adapters.journal import JournalWriter
 from ciuic.supervisor.adapters.leadership import AnyLeadership, OvertakenError
 from ciuic.supervisor.adapters.queues import Queues, job_id_of, recorded_end
-from ciuic.supervisor.adapters.readers.evidence import evidence_news
+from ciuic.supervisor.adapters.readers.evidence import evidence_events
 from ciuic.supervisor.adapters.readers.kill_probe import KillProbe
-from ciuic.supervisor.adapters.readers.profiles import profile_news
+from ciuic.supervisor.adapters.readers.profiles import profile_events
 from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.adapters.watcher import Watcher
 from ciuic.supervisor.core.alerting import warnings
@@ -66,7 +66,7 @@ from ciuic.supervisor.core.policy.slurm_polling import waits_for_queue
 from ciuic.supervisor.core.policy.tick_interval import SHORTEST_S, tick_interval, training_at
 from ciuic.supervisor.core.policy.unmanaged import decide_unmanaged, is_tolerated
 from ciuic.supervisor.notify.dispatcher import AlertDispatcher
-from ciuic.supervisor.notify.webhooks import robot_for
+from ciuic.supervisor.notify.webhooks import webhook_for
 from ciuic.supervisor.service.full_disk import DiskWatch
 from ciuic.supervisor.view.effective_state import state_seen
 from ciuic.supervisor.view.last_poll import PollResult
@@ -169,7 +169,7 @@ class RunReconciler:
         return self._active is not None
 
     @property
-    def _copying(self) -> bool:
+    def copying(self) -> bool:
         return self._active is not None and self._active.copying
 
     @property
@@ -345,7 +345,7 @@ class RunReconciler:
 
     def _announce(self, journal: JournalWriter, config: RunConfig) -> None:
         receivers, host = in_effect(config.alerts.receivers), os.uname().nodename
-        names = tuple(item.key_env for item in receivers if not robot_for(item, os.environ).problem)
+        names = tuple(item.key_env for item in receivers if not webhook_for(item, os.environ).problem)
         journal.append(
             ev.SupervisorStarted(host=host, pid=os.getpid(), version=self._services.version, variables=names)
         )
@@ -439,7 +439,7 @@ class RunReconciler:
         """Those that the agents of an ended job could not record. No later agent may follow."""
         try:
             if active.config.job.command:
-                Ledger(self.run)._adopt(active.config, completed=completed)  # noqa: SLF001
+                Ledger(self.run).adopt(active.config, completed=completed)
         except OSError as error:
             if is_disk_error(error):
                 raise
@@ -472,11 +472,11 @@ class RunReconciler:
         )
         for body in (*notices.over(journal.history, observation, active.config), *_warnings.new_events(look)):
             journal.append(body)
-        for kept in evidence_news(
+        for kept in evidence_events(
             self.run, journal.history, observation, active.config, self._services.clock()
         ):
             journal.append(kept)
-        for profiled in profile_news(self.run, journal.history, observation, active.config):
+        for profiled in profile_events(self.run, journal.history, observation, active.config):
             journal.append(profiled)
 
     def _judge(self, active: _Managed, observation: Observation, now: float) -> Verdict:

@@ -29,14 +29,14 @@ class Stalls:
     `due_in_s`: training time until the next one. `usual_s`: the longest wait that the agents have seen end.
     """
 
-    def __init__(self, scenario: Scenario, streams: Streams, pilot: SimulatedSupervisor) -> None:
-        self._scenario, self._streams, self._pilot = scenario, streams, pilot
+    def __init__(self, scenario: Scenario, streams: Streams, supervisor: SimulatedSupervisor) -> None:
+        self._scenario, self._streams, self._supervisor = scenario, streams, supervisor
         self.usual_s = scenario.step_s
         self.due_in_s = self._gap_s()
 
     def strike(self, calm: Observation, now: float, most_s: float) -> Outcome:
         """The first node of `calm` pauses for at most `most_s`, on top of a step's usual time."""
-        scenario, pilot, step_s = self._scenario, self._pilot, self._scenario.step_s
+        scenario, supervisor, step_s = self._scenario, self._supervisor, self._scenario.step_s
         self.due_in_s = self._gap_s()
         seconds = min(most_s, scenario.stall.draw(self._streams["stall-lengths"]))
         working = self._streams["stall-kinds"].random() < scenario.stall_working
@@ -46,16 +46,16 @@ class Stalls:
             return observations.working(stalled) if working else stalled
 
         last = seen_at(step_s + seconds)
-        verdict = pilot.judge(last, now)
+        verdict = supervisor.judge(last, now)
         if verdict.failed:
-            age_s = first_age_s(lambda age_s: pilot.judge(seen_at(age_s), now).failed)
-            return Outcome(seconds=max(0.0, age_s - step_s), kill=pilot.judge(seen_at(age_s), now))
+            age_s = first_age_s(lambda age_s: supervisor.judge(seen_at(age_s), now).failed)
+            return Outcome(seconds=max(0.0, age_s - step_s), kill=supervisor.judge(seen_at(age_s), now))
         self.usual_s = max(self.usual_s, step_s + seconds)
         if verdict.kind is VerdictKind.STALLED:
-            pilot.append(judgement(last, verdict), now + seconds)
+            supervisor.append(judgement(last, verdict), now + seconds)
             after = replace(calm, usual=dict.fromkeys(calm.usual, self.usual_s))
-            for event in notices.over(pilot.history, after, pilot.config):
-                pilot.append(event, now + seconds)
+            for event in notices.over(supervisor.history, after, supervisor.config):
+                supervisor.append(event, now + seconds)
         return Outcome(seconds=seconds)
 
     def _gap_s(self) -> float:

@@ -16,7 +16,7 @@ from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.states import JobState, RunState, VerdictKind
 from ciuic.supervisor.adapters.adoption import displacement
 from ciuic.supervisor.adapters.journal import journal_trouble
-from ciuic.supervisor.adapters.queues import Queues, job_id_of, look_of, recorded_end
+from ciuic.supervisor.adapters.queues import Queues, job_id_of, reading_of, recorded_end
 from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.capabilities import Capability, can
@@ -181,4 +181,4 @@ def _job(
         return QueueReading(state=JobState.UNKNOWN, job_id=job_id_of(history, attempt))
     job = Job(run=run, attempt=attempt, job_id=job_id_of(history, attempt))
     seen = Queues(time.monotonic, SlurmQueue(slurm)).client(config).poll([job])[job.key]
-    return look_of(seen, 0.0)
+    return reading_of(seen, 0.0)

@@ -149,7 +149,7 @@ class RunView:
         return training_of(self.observation) or TrainingStatus()
 
     @property
-    def _counted_loss(self) -> float | None:
+    def counted_loss(self) -> float | None:
         """Of a plain loop, which has no curve."""
         return self._training.loss if self._training.counted else None
 

@@ -146,7 +146,7 @@ def status_output(view: RunView) -> StatusOutput:
         ],
         "custom_script": bool(view.config and view.config.job.command),
         "signals": list(view.signals),
-        "counted_loss": view._counted_loss,  # noqa: SLF001
+        "counted_loss": view.counted_loss,
         "capabilities": list(words_of([capabilities(view.observation, view.config)] if view.config else [])),
         "resume": view.resume,
         "without_resume": view.config.checkpoint.without_resume

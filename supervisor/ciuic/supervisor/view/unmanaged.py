@@ -15,7 +15,7 @@ from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.run_id import has_own_supervisor, supervisor_root
 from ciuic.supervisor.adapters.leadership import current_holder
 from ciuic.supervisor.adapters.readers.rundir import Observer
-from ciuic.supervisor.notify.webhooks import robot_for
+from ciuic.supervisor.notify.webhooks import webhook_for
 from ciuic.supervisor.view.effective_state import snapshot
 from ciuic.supervisor.view.last_poll import PollResult, RunSeen
 from ciuic.supervisor.view.load import observe, read, read_journal
@@ -109,5 +109,5 @@ def _with_alerts(seen: RunSeen) -> RunSeen:
     if seen.shown is None:
         return seen
     receivers = in_effect(seen.shown.config.alerts.receivers)
-    problems = (robot_for(receiver, os.environ).problem for receiver in receivers)
+    problems = (webhook_for(receiver, os.environ).problem for receiver in receivers)
     return replace(seen, alerts_configured=not all(problems))

@@ -7,7 +7,7 @@ from ciuic.formats.protocol.control import Order
 from ciuic.formats.protocol.evidence import write_evidence
 from ciuic.formats.protocol.training import TrainingStatus
 from ciuic.states import Phase, Source
-from ciuic.supervisor.adapters.readers.evidence import evidence_news
+from ciuic.supervisor.adapters.readers.evidence import evidence_events
 from ciuic.supervisor.view.timeline import story
 from tests.supervisor.core.detect.test_evidence import BEFORE, READ, WAITS, calls, kept, worker
 from tests.supervisor.core.make import NOW, control, events, failure, history, node, seen
@@ -37,7 +37,7 @@ def dumped(root, *happened, second=None, order="9-x", gpus=(), **progress):
     training = TrainingStatus(stepping=True, live=True, ranks=1) if "source" in progress else None
     nodes = (node(n, beat(n, **progress), orders_done=(order,), training=training) for n in (0, 1))
     observation = seen(*nodes, control=control(orders=(Order(id=order, kind="dump"),)))
-    return evidence_news(run, history(*happened), observation, config_of(job={"nodes": 2}), NOW)[0]
+    return evidence_events(run, history(*happened), observation, config_of(job={"nodes": 2}), NOW)[0]
 
 
 @pytest.mark.parametrize("progress", [{}, PLAIN_LOOP])

@@ -10,7 +10,7 @@ from ciuic.messages import with_codes
 from ciuic.slurm.scheduler.queue import JobSeen
 from ciuic.slurm.scheduler.squeue import parse_scontrol, parse_squeue
 from ciuic.states import AgentPhase, Cause, JobState, VerdictKind
-from ciuic.supervisor.adapters.queues import look_of
+from ciuic.supervisor.adapters.queues import reading_of
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.detect.slurm_output import explain_job, last_output, slurms_own
 from ciuic.supervisor.core.messages.failures import title
@@ -186,7 +186,7 @@ def test_a_job_that_ends_with_0_after_a_save_is_not_complete() -> None:
 )
 def test_an_output_file_that_cannot_be_opened_is_named_as_the_cause(code, expected) -> None:
     row = parse_scontrol(f"JobId=77 JobState=FAILED Reason=JobLaunchFailure ExitCode={code}")
-    look = look_of(JobSeen(state=row.state, reason=row.reason, exit=row.exit), 0.0)
+    look = reading_of(JobSeen(state=row.state, reason=row.reason, exit=row.exit), 0.0)
     verdict = case(replace(seen(job=look, members=()), nodes=())).verdict
     assert verdict.cause is Cause.LAUNCH
     assert expected in json.dumps(with_codes({"reason": verdict.reason}))

@@ -31,5 +31,5 @@ def _step_of(save: LedgerEntry, run: RunDir, config: RunConfig) -> int | None:
     base = Path(config.job.workdir or run.path)
     pattern = CheckpointPattern(settings.foreign_glob, settings.foreign_step, base, run.path)
     explicit = settings.foreign_step != Checkpoint.model_fields["foreign_step"].default
-    step = pattern._certain_step(save.path, by_expression=explicit)  # noqa: SLF001
+    step = pattern.certain_step(save.path, by_expression=explicit)
     return None if save.rewritten and step == save.step and not explicit else step  # the number of a slot

@@ -69,7 +69,7 @@ class Ledger:
         return nfs.revalidate(self._directory) or nfs.exists(self._directory)
 
     @contextlib.contextmanager
-    def _listed_once(self) -> Iterator[None]:
+    def listed_once(self) -> Iterator[None]:
         """Until the first change through this object, reading costs no further request."""
         self._listed = self._poll()
         try:
@@ -84,7 +84,7 @@ class Ledger:
             if entry.kind not in {Kind.SAVED, Kind.DOUBTED} or not self._store([entry]):
                 raise
         else:
-            self._prune_after([entry])
+            self.prune_after([entry])
 
     def _store(self, own: list[LedgerEntry]) -> bool:
         """Keep entries of one training outside the ledger, for `_adopt`."""
@@ -94,11 +94,11 @@ class Ledger:
     def _unrecorded(self, config: RunConfig) -> list[LedgerEntry]:
         return unrecorded(str(self._run.path), self._folders(config), self.read())
 
-    def _adopt(self, config: RunConfig, *, completed: bool = False) -> None:
+    def adopt(self, config: RunConfig, *, completed: bool = False) -> None:
         """While no process of the job runs: record what only the stores have. `completed`: then remove it there."""
         for entry in (found := self._unrecorded(config)):
             self._write(entry)
-        self._prune_after(found)
+        self.prune_after(found)
         if completed:
             discard_entries(str(self._run.path), self._folders(config))
 
@@ -114,7 +114,7 @@ class Ledger:
         nfs.make_directory(self._directory)
         files.replace_file(self._path(entry), json.dumps(asdict(entry)).encode())
 
-    def _prune_after(self, added: list[LedgerEntry]) -> None:
+    def prune_after(self, added: list[LedgerEntry]) -> None:
         for item in _outdated_by(added, self.read):
             self._remove(item)
 
@@ -193,7 +193,7 @@ class SharedMemoryLedger:
             self._record_resume(entry)
             self._ledger._write(entry)  # noqa: SLF001
             self._exchanged.add(entry.name)
-        self._ledger._prune_after(batch)  # noqa: SLF001
+        self._ledger.prune_after(batch)
         for entry in _outdated_by(batch, lambda: found):
             Path(entries.entry_path(self._directory, entry.name)).unlink(missing_ok=True)
         if batch:

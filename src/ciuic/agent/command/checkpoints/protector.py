@@ -117,7 +117,7 @@ class CheckpointProtector:
 
     def prepare(self, at: tuple[int, int]) -> bool:
         """While no process of the job runs: make the newest checkpoint whole. Whether the job may start."""
-        self._ledger._adopt(self._config)  # noqa: SLF001
+        self._ledger.adopt(self._config)
         self._discover()
         self._tidy(at)
         self._record_baseline()
@@ -185,7 +185,7 @@ class CheckpointProtector:
 
     def watch(self, *, ended: bool = False) -> None:
         """Record and protect what is new."""
-        with self._ledger._listed_once():  # noqa: SLF001
+        with self._ledger.listed_once():
             self._discover()
             self._scan(ended=ended)
             self._release_removed()
@@ -221,8 +221,8 @@ class CheckpointProtector:
                 remove(save.path)
         jumped = {item.training for item in newest_jumps(entries) if item.source["high"]}
         trainings |= {training + BEFORE_JUMP for training in trainings - jumped}
-        self._protection._release_all(trainings, {item.folder for item in entries if item.folder}, but)  # noqa: SLF001
-        self._ledger._adopt(self._config, completed=True)  # noqa: SLF001
+        self._protection.release_all(trainings, {item.folder for item in entries if item.folder}, but)
+        self._ledger.adopt(self._config, completed=True)
 
     def put_back(self, *, completed: bool) -> None:
         """At the end of every job, since any may be the last."""
@@ -519,7 +519,7 @@ class CheckpointProtector:
     def _tidy(self, at: tuple[int, int]) -> None:
         self._find_moved().move_again()
         folders = {item.folder for item in self._ledger.read() if item.folder}
-        self._protection._tighten({str(self._run.path), *folders})  # noqa: SLF001
+        self._protection.tighten({str(self._run.path), *folders})
         if at[0] == self._at[0]:  # what vanished between two jobs, the program has not removed
             self._release_removed()
 

@@ -55,7 +55,7 @@ class ScriptReplicaRestore:
         if named and named != "none":
             for store, pace, name in self._copies(named):
                 if save := self._fetch(named, store, pace, name):
-                    self._adopt(save)
+                    self.adopt(save)
                     return
             self.refusal = Message("copies.not_taken", origin=named, why=self._why(), run=self._run.run_id)
         elif not named and not any(self._run.attempts.glob("*/go-g*.json")):
@@ -63,7 +63,7 @@ class ScriptReplicaRestore:
 
     def replace_lost(self, wanted: LedgerEntry, local: LedgerEntry | None) -> LedgerEntry | None:
         """What to resume from, given the newest checkpoint and what the protector found in its place."""
-        if not self._kinds or not damaged(wanted) or (local is wanted and self._protection._intact(wanted)):  # noqa: SLF001
+        if not self._kinds or not damaged(wanted) or (local is wanted and self._protection.intact(wanted)):
             return local
         made = [self._has_copied(kind) for kind in self._kinds]
         if set(made) == {False}:  # it may exist in a container only
@@ -106,7 +106,7 @@ class ScriptReplicaRestore:
             self._tell(Message("copies.older", lost=lost.path, path=save.path))
         return save
 
-    def _adopt(self, save: LedgerEntry) -> None:
+    def adopt(self, save: LedgerEntry) -> None:
         """Attempt 0 sorts before everything that this run records."""
         for serial, fact in enumerate(item for item in self._earlier if item.kind != "saved"):
             self._ledger.add(replace(_entry(fact), serial=serial, path=""))

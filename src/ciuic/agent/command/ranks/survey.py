@@ -53,7 +53,7 @@ class Survey:
         own = self.table.get(pid) or read_process(pid)
         return [own, *descendants(self.table, [pid])] if own else []
 
-    def _others_idle_s(self, ranks: Collection[int], now: float) -> float | None:
+    def others_idle_s(self, ranks: Collection[int], now: float) -> float | None:
         """Seconds since another process has computed, such as a server that the ranks wait for."""
         busy = (at for pid, at in self._busy_at.items() if pid not in ranks)
         return min((round(now - at, 1) for at in busy), default=None)

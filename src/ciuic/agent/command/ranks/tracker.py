@@ -45,7 +45,7 @@ class Rank:
         return self.record is not None and (self.record.confirmed or self.record.source is not Source.PROCESS)
 
     @property
-    def _managed(self) -> bool:
+    def managed(self) -> bool:
         """The program restarts it by itself, and says by its own exit whether that has worked."""
         return self.record is not None and self.record.managed
 
@@ -144,7 +144,7 @@ class RankTracker:
             if rank.gone_at is None:
                 continue
             told = (rank.code, codes.get(pid), rank.record.exit_code if rank.record else None)
-            told = (ExitCode.FINISHED, None, None) if rank._managed else told  # noqa: SLF001
+            told = (ExitCode.FINISHED, None, None) if rank.managed else told
             found.append(
                 Ending(
                     pid=pid,

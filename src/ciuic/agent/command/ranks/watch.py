@@ -269,7 +269,7 @@ class ScriptWatch:
             self._output.read(line)
         log.own_files, self._batch.flooding = self._batch.files, log.limit.flooding
         log.unfinished[-1] = self._batch.unfinished.rpartition("\r")[2]
-        self._batch._copy_streams(log, self._launch.go.generation)  # noqa: SLF001
+        self._batch.copy_streams(log, self._launch.go.generation)
         self._output.read(self._batch.unfinished)
 
     @contained("the training's progress")
@@ -310,7 +310,7 @@ class ScriptWatch:
                 live=live,
                 abandoned=len(trains) if ended else 0,
                 remote=not live and bool(self.commands) and not pairs and self.remote.did_the_work(now),
-                others_idle_s=self.survey._others_idle_s({one.process for one, _ in running}, now),  # noqa: SLF001
+                others_idle_s=self.survey.others_idle_s({one.process for one, _ in running}, now),
             ),
         )
         return before.live and not live
@@ -352,7 +352,7 @@ class ScriptWatch:
             if numbered_twice(self.survey.table, numbers, [worker.pid for worker in self.commands]):
                 self._refuse_two_trainings(Message("ranks.launcher"), now)
         # Started again by the launcher, or by the script's next line: it would not resume as the supervisor decides.
-        new = [rank for rank in new if not rank._managed]  # noqa: SLF001
+        new = [rank for rank in new if not rank.managed]
         failed_at = min((item.ended_s for item in self.exits if not item.ordered), default=now)
         if (
             self.state.failed

@@ -62,7 +62,7 @@ class BatchJob:
         self._killed = False
         self._records: Path | None = None
         self._records_read = 0
-        self._rank_directory = ""
+        self.rank_directory = ""
         self._ranks: set[tuple[int, int]] = set()
         self._polled_at = float("-inf")
         self.output_at: float | None = None  # when the command last wrote a byte
@@ -83,7 +83,7 @@ class BatchJob:
         self._killed = False
         self._failures = StepFailures(self._script)
         self._progress = LogProgress(self._config.monitor.log_pattern)
-        self._rank_directory = base.get(DIRECTORY_VARIABLE, "")
+        self.rank_directory = base.get(DIRECTORY_VARIABLE, "")
         found = _with_hidden(base, os.environ)
         if found.pop(MEMBERS, None):
             found |= without_spares(found, members)
@@ -133,7 +133,7 @@ class BatchJob:
         found, self._lines = self._lines, []
         return found
 
-    def _copy_streams(self, log: NodeLog, generation: int) -> None:
+    def copy_streams(self, log: NodeLog, generation: int) -> None:
         """Pass on what was read to a redirected follower. A script's only output file counts as stdout."""
         for errors, stream in enumerate(dict.fromkeys(self._streams or ())):
             if log.stderr:
@@ -197,12 +197,12 @@ class BatchJob:
         folder.mkdir(exist_ok=True)
         # The records hold the steps' arguments, which may be secret: they stay in the node's memory.
         self._records, self._records_read = None, 0
-        if self._rank_directory:
+        if self.rank_directory:
             # The hook's folder outlasts a warm restart, as the steps do.
-            self._records = Path(hook or self._rank_directory, f"{self._me.node}-steps-{self._starts}")
+            self._records = Path(hook or self.rank_directory, f"{self._me.node}-steps-{self._starts}")
         if self._members:
             spares = sorted(set(hostlist.expand(os.environ["SLURM_JOB_NODELIST"])) - set(self._members))
-            nodes = {"members": self._members, "spares": spares, "overlap": self._killer._blocked}  # noqa: SLF001
+            nodes = {"members": self._members, "spares": spares, "overlap": self._killer.blocked}
             files.replace_json(folder / shim._NODES, nodes)  # noqa: SLF001
         wrapped = {"srun": [str(self._records or os.devnull), hook]}
         if self._config.job.script and "Command" in self._script:
@@ -255,7 +255,7 @@ class BatchJob:
 
     def _find_ranks(self) -> None:
         """A rank that the hook has seen to train shows that earlier failures were not the end."""
-        records = read_records(self._rank_directory, self._me.node) if self._rank_directory else []
+        records = read_records(self.rank_directory, self._me.node) if self.rank_directory else []
         ranks = {(item.pid, item.started) for item in records if item.source is not Source.PROCESS}
         if ranks - self._ranks:
             self._ranks |= ranks
@@ -264,7 +264,7 @@ class BatchJob:
 
 def continue_batch_job(job: BatchJob, rank_directory: Path) -> None:
     """The command runs on in a new generation, whose progress the dead ranks' last bar must not seem to be."""
-    job._rank_directory = job._rank_directory and str(rank_directory)  # noqa: SLF001
+    job.rank_directory = job.rank_directory and str(rank_directory)
     for stream in dict.fromkeys(job._streams or ()):  # noqa: SLF001
         job._lines += stream.read(afresh=True)[0]  # noqa: SLF001
 

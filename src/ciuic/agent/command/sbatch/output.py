@@ -23,7 +23,7 @@ class Stream:
         self.skipped = 0  # bytes that were passed over
         self.reads: list[tuple[bytes, list[str]]] | None = None  # for a follower; then no byte is skipped
         self.paused = False  # while that one is behind
-        self._splitter = LineSplitter()
+        self.splitter = LineSplitter()
         if descriptor is not None and stat.S_ISREG(os.fstat(descriptor).st_mode):
             link = Path(f"/proc/self/fd/{descriptor}")
             self._reader, self.writer = os.open(link, os.O_RDONLY | os.O_CLOEXEC), descriptor
@@ -49,7 +49,7 @@ class Stream:
     @property
     def unfinished(self) -> str:
         """The line that has no end yet, such as a progress bar."""
-        return self._splitter.unfinished
+        return self.splitter.unfinished
 
     def read(self, *, flooding: bool = False, afresh: bool = False) -> tuple[list[str], bool]:
         """The new lines, of a flood the newest, and whether any bytes came. The file is never changed.
@@ -57,7 +57,7 @@ class Stream:
         `afresh`: the unfinished line is dropped first.
         """
         if afresh:
-            self._splitter.finish()
+            self.splitter.finish()
         if self.paused:
             return [], False
         try:
@@ -65,7 +65,7 @@ class Stream:
         except OSError:  # an empty pipe, or a file server that does not answer
             return [], False
         kept = abridged(data) if flooding or data.count(b"\n") > _MOST_LINES else data
-        lines = self._splitter.feed(kept)
+        lines = self.splitter.feed(kept)
         if data and self.reads is not None:
             self.reads.append((data, lines))
         self.skipped += len(data) - len(kept)

@@ -35,7 +35,7 @@ class StepKiller:
     def __init__(self, job_id: str, ask: squeue.Ask = squeue.ask) -> None:
         self._job_id, self._ask = job_id, ask
         self._thread: threading.Thread | None = None
-        self._blocked = False  # whether a dead step holds resources on the job's nodes
+        self.blocked = False  # whether a dead step holds resources on the job's nodes
 
     @property
     def over(self) -> bool:
@@ -55,7 +55,7 @@ class StepKiller:
 
     def _until_none(self) -> None:
         pause, longest = _PAUSE_S
-        self._blocked = False
+        self.blocked = False
         while (steps := self.signal(int(signal.SIGKILL))) != []:
             if steps and pause > _PAUSE_S[0] and self._are_stranded(steps):
                 return
@@ -73,5 +73,5 @@ class StepKiller:
         rows = dict(line.strip().partition("|")[::2] for line in listed.out.splitlines())
         nodes, used = set(job.nodes), [set(hostlist.expand(rows.get(step, ""))) for step in steps]
         stranded = all(each - nodes for each in used)
-        self._blocked = stranded and any(each & nodes for each in used)
+        self.blocked = stranded and any(each & nodes for each in used)
         return stranded

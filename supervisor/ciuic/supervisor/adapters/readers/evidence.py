@@ -21,7 +21,7 @@ _NAMED = 64  # suspects at most, as of a verdict
 _OLD_S = 120.0  # what has not come by then does not come
 
 
-def evidence_news(
+def evidence_events(
     run: RunDir, history: History, observation: Observation, config: RunConfig, now: float
 ) -> tuple[EvidenceKept, ...]:
     """Events for what has come since the journal last spoke of it. `now`: the journal's clock."""

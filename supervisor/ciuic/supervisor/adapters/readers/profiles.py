@@ -9,7 +9,7 @@ from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.policy.commands import profiles
 
 
-def profile_news(
+def profile_events(
     run: RunDir, history: History, observation: Observation, config: RunConfig
 ) -> tuple[ProfileKept, ...]:
     """Events for the profiles of the newest attempt that the journal does not know, oldest first.

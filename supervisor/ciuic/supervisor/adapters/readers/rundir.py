@@ -150,7 +150,7 @@ class Observer:
         tier, fallback = self._resumes.source(at)
         beats = (seen.beat for seen in nodes if seen.beat and seen.beat.generation == generation)
         workers = (worker for beat in beats for worker in beat.workers if worker.details)
-        fetched = "" if tier in {"memory", "peer"} else self._saves._restored_from(at)  # noqa: SLF001
+        fetched = "" if tier in {"memory", "peer"} else self._saves.restored_from(at)
         return Observation(
             attempt=attempt,
             generation=generation,
@@ -188,7 +188,7 @@ class Observer:
             job_lines=job_lines,
             job_output=() if any(seen.beat for seen in nodes) else job_output,
             copies=self._copies(config),
-            jumps=self._try(self._saves._loss_jumps, ()),  # noqa: SLF001
+            jumps=self._try(self._saves.loss_jumps, ()),
         )
 
     def _resumed(

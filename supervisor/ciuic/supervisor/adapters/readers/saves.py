@@ -151,7 +151,7 @@ class SavesReader:
             failing_save=self._failing_save(at),
         )
 
-    def _loss_jumps(self) -> tuple[Jump, ...]:
+    def loss_jumps(self) -> tuple[Jump, ...]:
         """Also of the built-in trainer."""
         found = newest_jumps(self.entries) or newest_jumps(self._built_in.read())
         return tuple(Jump(training=it.training, step=it.step, kept=it.kept, **it.source) for it in found)
@@ -177,7 +177,7 @@ class SavesReader:
         starts = of_kind(self.entries, Kind.STARTED, load.training)
         return 0 if any(item.at == at and item.step is not None for item in starts) else load.step or 0
 
-    def _restored_from(self, at: tuple[int, int]) -> str:
+    def restored_from(self, at: tuple[int, int]) -> str:
         """The copy that was fetched for this generation, "" if none was."""
         restart = self._newest_in(at, Kind.RESTART)
         return str(restart.source.get("restored_from", "")) if restart else ""

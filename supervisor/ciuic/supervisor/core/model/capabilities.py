@@ -19,7 +19,7 @@ def presumed(config: RunConfig) -> Capability:
 
 def capabilities(observation: Observation, config: RunConfig) -> Capability:
     """What all ranks of the observed generation can do."""
-    reports = observation._reported_capabilities or {()}  # noqa: SLF001
+    reports = observation.reported_capabilities or {()}
     return reduce(and_, (flags_of(words) if words else presumed(config) for words in reports))
 
 

@@ -221,7 +221,7 @@ def distinct_workers(observation: Observation) -> list[WorkerHeartbeat]:
 
 def workers_by_node(observation: Observation) -> dict[str, int]:
     """The nodes that have workers of this generation, and how many."""
-    return observation._workers_by_node  # noqa: SLF001
+    return observation.workers_by_node
 
 
 def worker_count(observation: Observation) -> int:

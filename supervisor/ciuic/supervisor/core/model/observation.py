@@ -253,7 +253,7 @@ class Observation:
         return tuple(sorted(found, key=lambda pair: pair[1].rank))
 
     @cached_property
-    def _reported_capabilities(self) -> set[tuple[str, ...]]:
+    def reported_capabilities(self) -> set[tuple[str, ...]]:
         """The distinct reports of the nodes that run this generation's workers."""
         return {beat.capabilities for beat in self.current_beats.values() if beat.workers}
 
@@ -268,7 +268,7 @@ class Observation:
         return common_step(self._kinds)
 
     @cached_property
-    def _workers_by_node(self) -> dict[str, int]:
+    def workers_by_node(self) -> dict[str, int]:
         return {node: len(beat.workers) for node, beat in self.current_beats.items() if beat.workers}
 
     @cached_property

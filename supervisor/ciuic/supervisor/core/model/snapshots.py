@@ -52,7 +52,7 @@ class Degraded:
         return _memory_needed(self.reason) is not None
 
     @property
-    def _is_inherent(self) -> bool:
+    def is_inherent(self) -> bool:
         """The program cannot have snapshots, which is no fault."""
         return code_of(self.reason).startswith("snapshot_program.")
 

@@ -149,7 +149,7 @@ def _snapshots(case: DecisionInput) -> Iterator[Condition]:
     for item in found:
         kind, reason = f"snapshots_{item.mode}", degradation(item.mode, item.nodes, item.reason)
         off = item.mode is Mode.OFF
-        if item.restarting or item._is_inherent if off else not item.lacks_memory or found[1:]:  # noqa: SLF001
+        if item.restarting or item.is_inherent if off else not item.lacks_memory or found[1:]:
             yield Condition(kind=kind, reason=reason, severity="note")
             continue
         yield Condition(

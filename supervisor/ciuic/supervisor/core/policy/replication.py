@@ -83,7 +83,7 @@ def _is_behind(observation: Observation, kind: Kind) -> bool:
     if newest is None:
         return False
     mark = (newest.step, newest.attempt, newest.generation)
-    return report is None or not report._covers(mark, newest.stamp)  # noqa: SLF001
+    return report is None or not report.covers(mark, newest.stamp)
 
 
 def _is_due(case: DecisionInput, kind: Kind) -> bool:
