@@ -25,7 +25,7 @@ from ciuic.states import ControlPhase
 from tests.harness.gates import standin_gate
 from tests.waiting import wait_for
 
-STANDIN = Path(__file__).parents[0] / "standin.py"
+STANDIN = Path(__file__).with_name("standin.py")
 
 
 def config_of(*arguments: str, command: list[str] | None = None, **tables: dict[str, Any]) -> RunConfig:

@@ -117,7 +117,7 @@ def test_the_collector_waits_for_the_best_answer(tmp_path, monkeypatch, processe
     monkeypatch.setattr(collector, "time", clock)
     worker = processes.start(["sleep", "600"], stdin=subprocess.DEVNULL)
     subject = collector.Subject(rank=0, pid=worker.pid, page=str(page), phase="forward", step=1)
-    found, _ = collector._look(subject, deep=True, deadline=2.0)
+    found, _ = collector._poll(subject, deep=True, deadline=2.0)
     for pipe in pipes:
         assert os.read(pipe, 8).strip() == b"1"
         os.close(pipe)

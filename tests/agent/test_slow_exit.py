@@ -19,7 +19,7 @@ SCRIPT = Path(__file__).with_name("slow_exit.py")
     ],
 )
 def test_only_a_fork_server_that_does_not_answer_is_killed(tmp_path, case, servers, told):
-    environment = os.environ | {"PYTHONPATH": str(SCRIPT.parents[3])}
+    environment = os.environ | {"PYTHONPATH": str(SCRIPT.parents[2])}
     command = [sys.executable, "-P", str(SCRIPT), case]
     said = subprocess.check_output(command, cwd=tmp_path, env=environment, timeout=200)
     if (found := json.loads(said)) is None:

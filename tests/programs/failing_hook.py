@@ -37,7 +37,7 @@ ORDERING = {
     ),  # the last two are the collective
     "DcpFiles.collect",
     "DcpFiles._host_group",
-    *("Snapshots.began", "SnapshotLoader.source", "Checker.private", "Checker.restores"),
+    *("TrainingSnapshots.began", "SnapshotLoader.source", "Checker.private", "Checker.restores"),
 }
 
 

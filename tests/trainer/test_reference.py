@@ -35,7 +35,7 @@ WITH_MUON = {
 # What a rank writes down at its end, for the comparison of the weights.
 WEIGHTS = """
 import os, torch, ciuic.trainer.preload, deepspeed, ciuic.trainer.loop as loop
-train = loop.Training.train
+train = loop.TrainingLoop.train
 def recorded(self, progress):
     code = train(self, progress)
     whole = {}
@@ -45,7 +45,7 @@ def recorded(self, progress):
     if self.ranks.rank == 0:
         torch.save(whole, os.environ["CIUIC_RUN_DIR"] + "/weights.pt")
     return code
-loop.Training.train = recorded
+loop.TrainingLoop.train = recorded
 """
 
 

@@ -238,9 +238,7 @@ def pressed(monkeypatch):
         )
         state.store.complete(Part(name=name, rank=0, node="n1", files=("own",), manifest=described), copies)
         keep = name
-    monkeypatch.setattr(
-        state_module, "_enforced_limits", lambda: [Limit(source=Source.JOB, total=GB, left=0)]
-    )
+    monkeypatch.setattr(state_module, "enforced_limits", lambda: [Limit(source=Source.JOB, total=GB, left=0)])
     with contextlib.ExitStack() as writing:
         state.write_first = lambda: writing.enter_context(state.frozen())
         yield state, writing

@@ -176,7 +176,7 @@ def test_nan_on_a_gpu_is_found_without_waiting_for_the_device_in_a_healthy_step(
     trace = device.Trace(job.folder)
     healthy = trace.events[: trace.events.index(trace.select("end")[0])]
     assert len(healthy) == 20  # torch's own, in `clip_grad_norm_`
-    assert not any("_runtime" in event["site"] for event in healthy)
+    assert not any("ciuic_hook/" in (site := event["site"]) and "/adapters/" not in site for event in healthy)
     assert not trace.select("hazard")
 
 

@@ -61,7 +61,7 @@ def test_a_plain_loop_can_be_an_adapter_and_its_snapshot_outlives_it(job, python
             if decision.snapshot:
                 state = State({{**{encode_manifest(manifest)!r}, "step": step}}, {{"w.pt": weights}})
                 writer.store({[checkpoint_name(step, 1, 1) for step in range(4)]}[step], lambda: state, started=0.0)
-        assert "contract" not in sys.modules
+        assert "ciuic" not in sys.modules
     """
     with Servers(RunDir(path=job.folder / "run")) as servers:
         servers.generation(1)

@@ -177,7 +177,7 @@ def test_a_long_wait_is_polled_less_and_less_often():
 
 def test_slow_answers_are_followed_by_longer_pauses():
     desk = Desk(queue_s=15.0)
-    answer = desk.slurm.look
+    answer = desk.slurm.poll
 
     def throttled(jobs):
         desk.now += 3

@@ -88,7 +88,7 @@ def test_a_program_that_records_its_resume_point_needs_no_declaration():
 def test_only_the_presumption_reads_the_kind_of_job():
     core = Path(__file__).parents[3] / "supervisor/ciuic/supervisor/core"
     assert [path.name for path in core.rglob("*.py") if "job.command" in path.read_text()] == [
-        "_capabilities.py"
+        "capabilities.py"
     ]
 
 

@@ -86,7 +86,7 @@ def two_attempts(root):
 def test_a_running_job_is_adopted_after_any_damage(root, monkeypatch):
     run = two_attempts(root)
     monkeypatch.setattr(
-        "ciuic.slurm.scheduler.queue.LocalQueue._look", lambda *_: JobSeen(state=JobState.RUNNING)
+        "ciuic.slurm.scheduler.queue.LocalQueue._poll", lambda *_: JobSeen(state=JobState.RUNNING)
     )
     whole = run.journal.read_bytes()
     for data in [None, *truncations(whole), *with_one_line_damaged(whole)]:

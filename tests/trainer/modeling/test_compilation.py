@@ -38,13 +38,13 @@ def counting(graph, inputs):
         return run(*arguments)
     return counted
 torch.compile = functools.partial(torch.compile, backend=counting)
-train = loop.Training.train
+train = loop.TrainingLoop.train
 def recorded(self, progress):
     code = train(self, progress)
     with open(f"{os.environ['CIUIC_RUN_DIR']}/graphs-{self.ranks.rank}.json", "w") as file:
         json.dump(graphs, file)
     return code
-loop.Training.train = recorded
+loop.TrainingLoop.train = recorded
 """
 
 

@@ -9,13 +9,13 @@ from tests.matrix import cases
 TEXT = {"data": {"evaluate_interval_steps": 0}, "precision": {"dtype": "fp32"}}
 BIASES = """
 import os, torch, ciuic.trainer.preload, ciuic.trainer.loop as loop
-train = loop.Training.train
+train = loop.TrainingLoop.train
 def recorded(self, progress):
     code = train(self, progress)
     biases = {n: b.clone() for n, b in self.engine.module.named_buffers() if "score_correction" in n}
     torch.save(biases, f"{os.environ['CIUIC_RUN_DIR']}/bias-{os.environ['CIUIC_GENERATION']}-{self.ranks.rank}.pt")
     return code
-loop.Training.train = recorded
+loop.TrainingLoop.train = recorded
 """
 
 

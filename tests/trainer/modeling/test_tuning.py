@@ -183,22 +183,22 @@ def counted(name):
     setattr(dist, name, call)
 for name in ("all_reduce", "all_gather_into_tensor", "all_gather_object", "broadcast_object_list", "reduce_scatter_tensor", "reduce", "barrier"):
     counted(name)
-step = loop.Training.step
+step = loop.TrainingLoop.step
 def watched(self, *arguments):
     before = dict(counts)
     with Reads():
         result = step(self, *arguments)
     told.append({key: counts[key] - before[key] for key in counts})
     return result
-loop.Training.step = watched
-train = loop.Training.train
+loop.TrainingLoop.step = watched
+train = loop.TrainingLoop.train
 told = []
 def recorded(self, progress):
     code = train(self, progress)
     if self.ranks.rank == 0:
         open(os.environ["CIUIC_RUN_DIR"] + "/counts.json", "w").write(json.dumps(told))
     return code
-loop.Training.train = recorded
+loop.TrainingLoop.train = recorded
 """
 
 
