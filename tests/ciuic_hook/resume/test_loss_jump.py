@@ -20,4 +20,4 @@ def test_a_jump_in_the_step_of_a_save_is_found_without_waiting_for_the_device(ma
     (jump,) = starts.entries(Kind.JUMPED)
     assert (jump.source["since"], jump.step, Path(jump.kept).is_dir()) == (40, 20, True)
     waits = {Path(item["site"]).name.partition(":")[0] for item in device.Trace(tmp_path).select("sync")}
-    assert waits.isdisjoint({"_loss.py", "readback.py"})
+    assert waits.isdisjoint({"loss.py", "readback.py"})

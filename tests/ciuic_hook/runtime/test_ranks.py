@@ -153,8 +153,8 @@ def test_an_exit_handler_that_uploads_a_file_is_not_cut_off(job):
 ENDS = """
 import atexit, gc, os
 gc.disable()
-def count(phase, _, write=os.write, frozen=gc.get_freeze_count):
-    write(1, b"searches\\n" * (phase == "start" and not frozen()))
+def count(phase, facts, write=os.write, frozen=gc.get_freeze_count):
+    write(1, b"searches\\n" * (phase == "start" and facts["generation"] == 2 and not frozen()))
 gc.callbacks.append(count)
 class Log:
     def __del__(self):
