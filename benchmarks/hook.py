@@ -51,7 +51,7 @@ wrappers, our_step_hooks = [], dict(step_hooks)
 def switch(hooked):
     for owner in () if wrappers else gc.get_objects():
         for name, value in list(vars(owner).items()) if issubclass(type(owner), (type, types.ModuleType)) else ():
-            if type(value) is types.FunctionType and value.__code__.co_filename.endswith("src/ciuic_hook/runtime/patching.py"):
+            if type(value) is types.FunctionType and value.__code__.co_filename.endswith("ciuic_hook/runtime/patching.py"):
                 wrappers.extend([(owner, name, value)] if hasattr(value, "__wrapped__") else [])
     for owner, name, wrapper in wrappers:
         setattr(owner, name, wrapper if hooked else wrapper.__wrapped__)

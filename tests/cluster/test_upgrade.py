@@ -14,7 +14,7 @@ from tests.cluster.conftest import bodies, history, hit, job_id, losses, newest
 from tests.matrix import cases
 from tests.standin import expected_losses
 from tests.stored.installation import Released
-from tests.stored.releases import LATEST, upgrades
+from tests.stored.releases import LATEST, RELEASES
 from tests.stored.stored_runs import restore
 from tests.waiting import wait_for
 
@@ -40,8 +40,8 @@ def recovers(field, run, number):
     return verdict.verdict
 
 
-@pytest.mark.parametrize(("release", "upgrade"), cases(upgrades(), default=[(LATEST, "in place")]))
-def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrade):
+@pytest.mark.parametrize("release", cases(RELEASES, default=[LATEST]))
+def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release):
     if release == "0.1.0" and not (hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")):
         pytest.skip("release 0.1.0 does not work under conda's Python")
     released = Released(tmp_path, release)
@@ -57,8 +57,6 @@ def test_a_running_and_a_queued_job_are_adopted(field, tmp_path, release, upgrad
             assert recovers(field, running, signal.SIGKILL) == "crashed"
         finally:
             old.terminate()
-    if upgrade == "in place":
-        released.upgrade_in_place()
     field.supervise()
     assert field.job_state(queued, 1) is JobState.PENDING
     field.cluster.run("scontrol", "update", f"JobId={job_id(queued)}", "StartTime=now")

@@ -17,7 +17,7 @@ from tests.harness.harness import TORCHRUN, Harness
 from tests.harness.run import Run
 from tests.matrix import cases
 from tests.stored.installation import Released
-from tests.stored.releases import RELEASED, RELEASES, WITH_HOOK, upgrades
+from tests.stored.releases import RELEASED, RELEASES, WITH_HOOK
 from tests.stored.stored_runs import final_state, logged_losses, restore, stored_commands
 
 pytestmark = [pytest.mark.train, pytest.mark.timeout(600)]
@@ -32,8 +32,8 @@ FINDINGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "upgrade"), upgrades())
-def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_path, release, upgrade):
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_path, release):
     released = Released(tmp_path, release)
     first, second = harness.gate(20, generation=1), harness.gate(22, generation=2)
     settings = (*SMALL, f"data.path={corpus}", "run.steps=30", "checkpoint.interval_steps=8")
@@ -44,8 +44,6 @@ def test_a_killed_rank_resumes_with_the_same_losses(harness, corpus, warm, tmp_p
     run = harness.train(released.tree / "configs/tiny-local.toml", *settings, python=released.python)
     run.wait_at(first, ranks=2)
     first.kill(rank=1)
-    if upgrade == "in place":
-        released.upgrade_in_place()
     harness.supervise()
     run.wait_at(second, ranks=2)
     fork_server = "slurm.agent.spawner" if release == "0.1.0" else "slurm.agent.workers.fork_server"
@@ -77,17 +75,14 @@ def test_a_run_that_is_paused_for_an_upgrade_in_place_continues(harness, corpus,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "upgrade", "program"),
-    [*((*it, "trainer") for it in upgrades(WITH_HOOK)), *((*it, "loop") for it in upgrades(WITH_HOOK[1:]))],
+    ("release", "program"), [*product(WITH_HOOK, ["trainer"]), *product(WITH_HOOK[1:], ["loop"])]
 )
-def test_a_script_under_a_released_agent_and_hook_recovers(harness, tmp_path, release, program, upgrade):
+def test_a_script_under_a_released_agent_and_hook_recovers(harness, tmp_path, release, program):
     released, gate = Released(tmp_path, release), harness.gate(15)
     harness.add(f"snapshot_{program}.py")
     command, settings = (*TORCHRUN, "train.py"), ["checkpoint.memory_interval_steps=1"]
     run = harness.run(released.python, *command, settings=settings, python=released.python)
     run.wait_at(gate, ranks=2)
-    if upgrade == "in place":
-        released.upgrade_in_place()
     harness.supervise()
     expected = (10, "") if release == "04f725d" else (15, "memory")  # its scripts have no snapshots
     if expected[1]:

@@ -48,7 +48,7 @@ def test_an_error_names_the_place_and_quotes_nothing():
     with pytest.raises(ValueError, match=r"^claim: restart: [^\n]+$") as caught:
         from_json(Claim, {"job_id": "1", "restart": "hunter2"}, "claim")
     assert "hunter2" not in str(caught.value)
-    with pytest.raises(ValueError, match=r"^WorkerBeat: "):
+    with pytest.raises(ValueError, match=r"^WorkerHeartbeat: "):
         from_json(WorkerHeartbeat, {**WORKER, "loss": []})
 
 

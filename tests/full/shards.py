@@ -35,11 +35,9 @@ SHARDS = {
     "soak": Shard("slow", ("supervisor/service/test_soak", "supervisor/core/detect/test_healthy_hours")),
     "soak-day": Shard("slow", ("supervisor/service/test_soak.py::test_a_day",), workers=0),
     "trainer": Shard("slow", ("trainer/",)),
-    "trainer-checkpoints": Shard("slow", ("trainer/ciuic/trainer/checkpointing/",)),
-    "trainer-models": Shard(
-        "slow", ("trainer/ciuic/trainer/modeling/", "trainer/finetuning/", "trainer/ciuic/trainer/reshape/")
-    ),
-    "trainer-numerics": Shard("slow", ("trainer/ciuic/trainer/optim/", "trainer/test_integrity")),
+    "trainer-checkpoints": Shard("slow", ("trainer/checkpointing/",)),
+    "trainer-models": Shard("slow", ("trainer/modeling/", "trainer/finetuning/", "trainer/reshape/")),
+    "trainer-numerics": Shard("slow", ("trainer/optim/", "trainer/test_integrity")),
     "trainer-healthy": Shard("slow", files("trainer", "integrity.py::test_a_thousand"), workers=3),
     "resume": Shard("slow", ("ciuic_hook/resume/",)),
     "resume-snapshots": Shard("slow", files("ciuic_hook/resume", "snapshot")),

@@ -44,7 +44,7 @@ class Released:
         return Root(path=root).run(output.split()[-1])
 
     def upgrade_in_place(self):
-        """Replace the files under the running processes, as `git pull` or `pip install --upgrade` does."""
+        """Replace the files, as `git pull` or `pip install --upgrade` does."""
         for package in (*PACKAGES, "ciuic_hook"):
             shutil.rmtree(self.tree / package, ignore_errors=True)
         for module in self.tree.glob("ciuic*.py"):

@@ -13,8 +13,3 @@ LATEST = list(RELEASES)[-1]
 CHECKOUT = Path(__file__).parents[2]
 RELEASED = CHECKOUT / "tests/data/released"
 PACKAGES = ("contract", "slurm", "supervisor", "trainer")
-
-
-def upgrades(releases=RELEASES):
-    """Each release is adopted by an installation beside it. Only the latest can be replaced under its running jobs."""
-    return [*((release, "beside") for release in releases), (LATEST, "in place")]

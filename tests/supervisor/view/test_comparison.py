@@ -162,7 +162,7 @@ def test_the_trainer_is_compared_across_installations_with_the_torch_of_its_chec
         publish(folder, Manifest(run=name, **at, **sizes, shards=shards, facts={"torch": version}))
         stage.observations[name] = timed(checkpoint=CheckpointReading(**at, path=str(folder)))
     differences = compared()[0]["differences"]
-    assert differences["code"] == {"trainer/ciuic/trainer/step.py": ["a", "b"]}
+    assert differences["code"] == {"trainer/step.py": ["a", "b"]}
     assert differences["libraries"] == {"torch": ["2.13", "2.9"]}
 
 
