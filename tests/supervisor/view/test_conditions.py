@@ -30,6 +30,7 @@ from ciuic.supervisor.view import load, run_view
 from ciuic.supervisor.view.effective_state import coming, snapshot
 from ciuic.supervisor.view.last_poll import RunSeen
 from tests.matrix import cases
+from tests.sources import CHECKOUT
 from tests.supervisor.core.make import events, history
 from tests.supervisor.core.world import alerts_for
 from tests.supervisor.dashboard.conftest import browser  # noqa: F401
@@ -171,6 +172,6 @@ def test_every_kind_has_a_scene_and_a_row_in_the_manual():
     kinds |= {*NOTICES, *labels("warning"), "snapshots_local", "alerts"} - {"default"}
     assert kinds == set(SCENES)
     for lang in LANGUAGES:
-        manual = (SOURCE.parent / "docs" / lang / "reference" / "conditions.md").read_text().split("\n## ")[1]
+        manual = (CHECKOUT / "docs" / lang / "reference" / "conditions.md").read_text().split("\n## ")[1]
         rows = (line.split("|")[1] for line in manual.splitlines() if line.startswith("| `"))
         assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == kinds

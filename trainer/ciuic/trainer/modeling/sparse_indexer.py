@@ -50,7 +50,7 @@ class Indexers:
         self._watching = False
         for attention in self._layers:
             attention.indexer.register_forward_pre_hook(self._keep, with_kwargs=True)
-            attention.look = partial(self._record, attention.indexer)
+            attention.record_pass = partial(self._record, attention.indexer)
 
     def __bool__(self) -> bool:
         return bool(self._layers)
@@ -109,7 +109,7 @@ def indexed_attention(
     if getattr(module, "watched", False):
         indices = indices[..., : key.shape[2]]  # filled up with -1
         chosen, seen = indices.clamp_min(0), indices >= 0
-        module.poll(given_weights(query, key, chosen.long(), seen, scaling), chosen, seen)
+        module.record_pass(given_weights(query, key, chosen.long(), seen, scaling), chosen, seen)
     found = torch.nn.functional.scaled_dot_product_attention(
         query, key, value, attn_mask=attention_mask, dropout_p=dropout, scale=scaling
     )
