@@ -79,7 +79,7 @@ test-long: $(DEV) ## run the other tests that are not marked slow; CI runs it af
 	@$(PYTEST) -n $(WORKERS) -m long
 
 test-quick: $(DEV) ## run the tests of pure logic
-	@$(PYTEST) -n 2 -m "quick and not slow"
+	@$(PYTEST) -n 2 -m quick
 
 durations: $(DEV) ## run make test and make test-long as one, and store the durations that divide them
 	@$(PYTEST) -n $(WORKERS) -m "not slow" --store-durations

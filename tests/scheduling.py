@@ -18,11 +18,23 @@ from pathlib import Path
 import pytest
 
 STORED = Path(__file__).with_name("durations.json")
-DURATIONS: dict[str, float] = json.loads(STORED.read_text())  # of a test, or of a file's short tests together
-SHORT_S, LONG_S = 0.5, 2.0
+DURATIONS: dict[str, float] = json.loads(
+    STORED.read_text()
+)  # of a long test, or of a file's short tests together
+LONG_S = 1.0
 COSTLY = {"warm", "gpu_warm", "cluster", "endpoint", "browser"}
-# These stay in `make test`: one real recovery for each kind of program, one on Slurm, and the wheel.
-ESSENTIAL = ()
+# These stay in `make test`: one real recovery for each kind of program, jobs on Slurm, and the wheel.
+ESSENTIAL = (
+    "tests/end_to_end/test_program_shapes.py::test_a_resume_from_memory_changes_no_result",
+    "tests/end_to_end/test_lightning.py::test_after_a_kill_within_an_epoch_it_ends_as_it_does_without_ciuic",
+    "tests/end_to_end/test_checked_resume.py::test_the_recovery_alert_says_verified_and_what_was_restored",
+    "tests/end_to_end/test_plain_programs.py::test_a_plain_loop_resumes_by_its_step_and_shows_it",
+    "tests/end_to_end/test_set.py::test_all_ranks_take_it_over_at_one_step_and_a_restart_keeps_it",
+    "tests/cluster/test_submission.py::test_a_supervisor_killed_between_intent_and_outcome",
+    "tests/cluster/test_submission.py::test_one_job_whatever_sbatch_says",
+    "tests/install/test_wheel.py::test_the_wheel_holds_every_file_of_the_packages_under_three_names",
+    "tests/install/test_wheel.py::test_bash_completes_commands",
+)
 GROUPS = (
     ("tests/cluster/test_faults.py", "tests/cluster/test_submission.py"),
     ("tests/cluster/",),
@@ -89,8 +101,8 @@ class Recorder:
     def pytest_sessionfinish(self) -> None:
         stored = Counter[str]()
         for test, seconds in self.seconds.items():
-            stored[test if seconds >= SHORT_S else test.partition("::")[0]] += seconds
-        rounded = {name: round(seconds, 1) for name, seconds in sorted(stored.items()) if seconds >= SHORT_S}
+            stored[test if seconds >= LONG_S else test.partition("::")[0]] += seconds
+        rounded = {name: round(seconds, 1) for name, seconds in sorted(stored.items()) if seconds >= LONG_S}
         STORED.write_text(json.dumps(rounded, indent=0) + "\n")
 
 
