@@ -76,7 +76,7 @@ test: $(DEV) ## run the short tests and one real recovery for each kind of progr
 	@echo "left out: make test-long runs the other real runs, and make test-full the wider matrices too"
 
 test-long: $(DEV) ## run the other tests that are not marked slow; CI runs it after make test
-	@$(PYTEST) -n $(WORKERS) -m long
+	@$(PYTEST) -n $(WORKERS) -m "long and not slow"
 
 test-quick: $(DEV) ## run the tests of pure logic
 	@$(PYTEST) -n 2 -m quick

@@ -48,7 +48,7 @@ _LOCK = pytest.StashKey[int]()
 
 
 def is_long(item: pytest.Item) -> bool:
-    if item.get_closest_marker("slow") or item.nodeid.startswith(ESSENTIAL):
+    if item.nodeid.startswith(ESSENTIAL):
         return False
     return DURATIONS.get(item.nodeid, 0) >= LONG_S or not COSTLY.isdisjoint(item.fixturenames)
 
