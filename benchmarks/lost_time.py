@@ -138,9 +138,7 @@ def measure(case: Case, path: Path) -> list[Loss]:
 
 def row(case: Case, losses: list[Loss], peer: list[Loss] | None) -> str:
     if len(losses) < len(case.when):
-        return (
-            f"| {case.fault} | {case.launcher} | – | – | fault {len(losses) + 1} ended the run | – | – | – |"
-        )
+        return f"| {case.fault} | {case.launcher} | – | – | no recovery from fault {len(losses) + 1} | – | – | – |"
     totals, repeated = [loss.total_s for loss in losses], [loss.repeated for loss in losses]
     ratio = f"{mean(totals) / mean(loss.total_s for loss in peer):.3f}" if peer else "–"
     return (
