@@ -1,6 +1,6 @@
 """The releases whose runs and code are stored in `tests/data`."""
 
-from pathlib import Path
+from tests.sources import CHECKOUT
 
 RELEASES = {
     "0.1.0": "7a8e1b5",
@@ -10,6 +10,5 @@ RELEASES = {
 }  # commits
 WITH_HOOK = list(RELEASES)[1:]
 LATEST = list(RELEASES)[-1]
-CHECKOUT = Path(__file__).parents[2]
 RELEASED = CHECKOUT / "tests/data/released"
 PACKAGES = ("contract", "slurm", "supervisor", "trainer")

@@ -44,8 +44,9 @@ def module_command(module: str, *arguments: object) -> list[str]:
 
 def trainer_sources() -> dict[str, Path]:
     """The source files that decide how the built-in trainer trains, by their place in the installation."""
-    found = {"ciuic_progress.py": HOME / "ciuic_progress.py"}
-    for package in ("ciuic.trainer", "ciuic.config", "ciuic.formats", "ciuic_hook.shared"):
+    found = {name: HOME / name for name in ("ciuic_progress.py", "ciuic/states.py")}
+    parts = ("trainer", "config", "formats", "replicas", "system")
+    for package in (*(f"ciuic.{part}" for part in parts), "ciuic_hook.shared"):
         spec = find_spec(package)
         assert spec is not None
         folder = Path(spec.origin or "").parent

@@ -229,6 +229,7 @@ def test_the_built_in_trainers_code_is_found_in_every_source_root():
         ("trainer", "loop.py"),
         ("config", "schedule.py"),
         ("data", "sampling.py"),
+        ("replicas", "data_sources.py"),
         ("snapshots", "writer.py"),
     } <= names
     assert ("service", "daemon.py") not in names
