@@ -7,8 +7,8 @@ from tests.cluster.site.build import require
 from tests.driver.build import build_part, packages, pip_install, run
 from tests.install.pins import CONSTRAINTS, pinned
 
-# From conda-forge. The import of DeepSpeed 0.18.4 fails on Python 3.14.
-OLDER_PYTHONS = {"old": "python=3.9", "factory": "python=3.13"}
+# From conda-forge. On Python 3.14, the import of DeepSpeed 0.18.4 fails, and tokenizers 0.20 has no wheel.
+OLDER_PYTHONS = {"old": "python=3.9", "factory": "python=3.13", "transformers4": "python=3.13"}
 # A bare name has its version in constraints.txt. Those without an older Python see the packages of `torch`.
 ENVIRONMENTS = {
     "torch": "torch numpy deepspeed ninja",
