@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from ciuic.formats.journal import events as ev
+from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.view.status import held_back
 from tests.supervisor.notify.test_dispatcher import Office, _alert, _bodies
 from tests.webhook_server import Answer
@@ -105,7 +106,13 @@ def test_a_stalled_or_suspended_run_is_not_called_running(office):
     throttle(office)
     office.book.append(ev.AttemptIntended(attempt=1, tag="", reason=""))
     stall = ev.Noticed(
-        attempt=1, generation=1, verdict="stalled", cause="stall", reason="", step=1, signature=""
+        attempt=1,
+        generation=1,
+        verdict=VerdictKind.STALLED,
+        cause=Cause.HANG,
+        reason="",
+        step=1,
+        signature="",
     )
     for event, state in ((stall, "停滞"), (ev.JobSuspended(attempt=1, since_s=0.0), "作业已被 Slurm 挂起")):
         office.book.append(event)

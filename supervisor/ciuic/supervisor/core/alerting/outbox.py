@@ -122,14 +122,13 @@ def waiting(run: str, history: History, names: frozenset[str]) -> Waiting | None
     if not mine:
         return None
     suspended = history.newest is not None and history.newest.suspended_at is not None
-    stalled = any(item.seen.verdict == "stalled" and not item.over for item in history.notices.values())
     return Waiting(
         run=run,
         state=history.state,
         alerts=mine,
         silenced_until=history.silenced_until,
         state_at=history.state_at,
-        trouble="suspended" if suspended else "stalled" if stalled else "",
+        trouble="suspended" if suspended else "stalled" if history.open_stall else "",
     )
 
 
