@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from ciuic.agent.workers.output import KEPT_LINES, LONGEST_LINE, LineSplitter, NodeLog, WorkerOutput
+from ciuic.agent.workers.output import KEPT_LINES, NodeLog, WorkerOutput
+from ciuic.agent.workers.stream import LONGEST_LINE, LineSplitter
 
 
 @pytest.mark.parametrize(
@@ -34,11 +35,11 @@ def test_lines(pieces, lines, rest):
 @pytest.mark.parametrize("chunk", [1 << 10, 1 << 16, 1 << 20])
 def test_a_very_long_line_is_cut_once_and_the_next_is_whole(chunk):
     splitter = LineSplitter()
-    data = b"x" * 300_000 + b"\nnext\n"
+    data = b"x " * 150_000 + b"\nnext\n"
     lines = [
         line for start in range(0, len(data), chunk) for line in splitter.feed(data[start : start + chunk])
     ]
-    assert lines == ["x" * LONGEST_LINE + " … (cut)", "next"]
+    assert lines == ["x " * (LONGEST_LINE // 2) + " … (cut)", "next"]
 
 
 def test_a_progress_bar_of_hours_does_not_grow():

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from ciuic.agent.command.sbatch.output import Stream
+from ciuic.agent.command.sbatch.output import BatchStream
 from ciuic.agent.workers.output import NodeLog, WorkerOutput
 from ciuic.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, abridged
 from ciuic.supervisor.adapters.readers.tail import Tail
@@ -82,7 +82,7 @@ def test_a_flooding_program_runs_to_its_end_and_its_error_is_in_the_log(tmp_path
 
 def test_the_users_own_file_is_read_to_its_end_and_stays_whole(tmp_path: Path) -> None:
     with (tmp_path / "slurm.out").open("wb", buffering=0) as file:
-        stream = Stream(file.fileno())
+        stream = BatchStream(file.fileno())
         size = file.write(b"again\n" * 4_000_000 + b"the error\n")
         lines, _ = stream.read()
     assert lines[-1] == "the error"

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO, Any
 
 from ciuic.messages import Message, restore_codes, with_codes
+from ciuic.system.masking import first_words
 
 _MOST = 65_536
 _LAST_S = 0.1
@@ -86,7 +87,7 @@ class Child:
     def last_words(self) -> str:
         """The last line of its errors, or that it wrote none."""
         said = self._errors.decode(errors="replace").strip()
-        return said.rsplit("\n", 1)[-1][:300] or Message("agent.no_output")
+        return first_words(said.rsplit("\n", 1)[-1], 300) or Message("agent.no_output")
 
     def end(self) -> None:
         """Kill it. In an uninterruptible call it does not even die: it is left to itself."""

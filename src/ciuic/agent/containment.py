@@ -7,6 +7,7 @@ from pathlib import Path
 from types import TracebackType
 
 from ciuic.messages import Message
+from ciuic.system.masking import first_words
 
 _LONGEST = 200
 
@@ -33,7 +34,7 @@ class contained(contextlib.ContextDecorator):  # noqa: N801 - used like contextl
             _failed.add(self._part)
             *_, (frame, line) = traceback.walk_tb(trace)
             where = f"{Path(frame.f_code.co_filename).name}:{line}"
-            text = traceback.format_exception_only(error)[0].strip()[:_LONGEST]
+            text = first_words(traceback.format_exception_only(error)[0].strip(), _LONGEST)
             _unreported.append(Message("containment.failed", part=self._part, error=text, where=where))
         return True
 

@@ -13,6 +13,7 @@ from ciuic.messages import Message, code_of, join
 from ciuic.replicas.store import Environment, StoreError, Trouble
 from ciuic.system.errors import located
 from ciuic.system.installation import not_installed
+from ciuic.system.masking import mask
 
 _KEY = "AWS_ACCESS_KEY_ID"
 _CUSTOMER_KEY = "AWS_SSE_CUSTOMER_KEY_BASE64"
@@ -154,7 +155,7 @@ def _story(error: Exception, secrets: Sequence[str], where: str) -> StoreError:
 def _masked(text: str, secrets: Sequence[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, "***")
-    return " ".join(text.split())[:300]
+    return mask(" ".join(text.split()))[:300]
 
 
 # What the library says when no answer came, the first that fits: it does not always add which step of it failed.

@@ -78,6 +78,7 @@ _PUBLIC_NAME = re.compile(
 )
 _SHORTEST = 8
 _CACHED_LENGTH = 1000
+_WORD_CHARACTERS = string.ascii_letters + string.digits + re.sub("[\"',]", "", string.punctuation)
 
 
 def strip_escapes(text: str) -> str:
@@ -150,6 +151,16 @@ def mask_lines(lines: Sequence[str], edit: Callable[[str], str]) -> list[str]:
     joined = "\n".join(lines)
     masked = edit(joined)
     return list(lines) if masked == joined else masked.split("\n")
+
+
+def without_last_word(text: str) -> str:
+    """For a text that was cut before masking: its last word may be part of a credential, which `mask` would miss."""
+    return text.rstrip(_WORD_CHARACTERS)
+
+
+def first_words(text: str, limit: int) -> str:
+    """At most `limit` characters of a text that is masked later."""
+    return text if len(text) <= limit else without_last_word(text[:limit])
 
 
 def _spans(text: str) -> Iterator[Span]:

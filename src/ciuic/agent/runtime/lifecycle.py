@@ -211,7 +211,7 @@ class Lifecycle:
         if self.rendezvous.comparison.began and stage is Stage.READY:
             heartbeat.health("comparison", {"began": True})
         if self.exit_code is not None and self.unfit:
-            heartbeat.health(UNFIT, {"why": clip(self.unfit, 300)})
+            heartbeat.health(UNFIT, {"why": clip(edited(self.unfit, self._reporter.mask), 300)})
         if (reason := self._program.workload.cold) and stage is not Stage.STARTED:
             heartbeat.health(COLD, cold_report(number, edited(reason, self._reporter.mask)))
         if edits := self._program.workload.code.edited:

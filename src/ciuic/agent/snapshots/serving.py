@@ -12,6 +12,7 @@ from ciuic.agent.snapshots.buffers import Buffer
 from ciuic.agent.snapshots.store import Copy
 from ciuic.formats.snapshots.wire import Channel, Fields, SnapshotError
 from ciuic.messages import Message
+from ciuic.system.masking import first_words
 
 _TICK_S = 0.25
 
@@ -89,7 +90,8 @@ def serve(
             except SnapshotError as error:
                 reply = Reply({"error": error.args[0]})
             except Exception as error:  # the caller reports it
-                channel.send({"error": Message("snapshot_server.request_failed", error=repr(error)[:200])})
+                text = first_words(repr(error), 200)
+                channel.send({"error": Message("snapshot_server.request_failed", error=text)})
                 return
             channel.send(reply.fields, [buffer.descriptor for buffer in reply.buffers])
             if reply.stream is not None:

@@ -1,7 +1,6 @@
 """Workers' output: cut into lines, stamped, merged into one log per node. The pipes are always drained."""
 
 import contextlib
-import fcntl
 import os
 import subprocess
 import time
@@ -13,71 +12,20 @@ from pathlib import Path
 from ciuic.agent.containment import contained
 from ciuic.agent.workers.output_limit import DEFAULT_MB_PER_HOUR, OutputLimit, abridged
 from ciuic.agent.workers.spool import Spool
+from ciuic.agent.workers.stream import AT_ONCE, Stream
 from ciuic.formats.layout import UNFINISHED
 from ciuic.formats.spool import LATE_ERRORS
 from ciuic.messages import Message
 from ciuic.system.masking import mask_lines
 from ciuic.system.nfs import make_directory, open_shared
 
-LONGEST_LINE = 64 * 1024
 KEPT_LINES = 20
 _LOOK_S = 5.0
 _SYNC_S = 2.0  # other hosts see only what is synced, and a lost node takes the rest along
-_AT_ONCE = 1024 * 1024  # of one worker per poll, so that a loud one does not keep the loop
 _LOUD = 4096
 _UNWRITTEN_BYTES = 256 * 1024
 _REDRAW_S = 0.08
 _DRAWN_BYTES = 1000
-_CUT = " … (cut)"
-
-
-class LineSplitter:
-    """Splits bytes into lines. A carriage return overwrites, as on a terminal, so a bar's last state counts."""
-
-    def __init__(self) -> None:
-        self._rest = b""
-        self._skipping = False  # the rest of a line that was cut
-
-    @property
-    def unfinished(self) -> str:
-        """The line that has no end yet (a progress bar's present state)."""
-        return _shown(self._rest)
-
-    def feed(self, data: bytes) -> list[str]:
-        lines = []
-        *whole, rest = data.split(b"\n")
-        for piece in whole:
-            line = self._join(piece)
-            if line is not None:
-                lines.append(_shown(line))
-            self._rest, self._skipping = b"", False
-        if not self._skipping:
-            self._rest = self._overwritten(self._rest + rest)
-            if len(self._rest) > LONGEST_LINE:
-                lines.append(_shown(self._rest))
-                self._rest, self._skipping = b"", True
-        return lines
-
-    def finish(self) -> list[str]:
-        """What is left when the stream ends."""
-        line, self._rest, self._skipping = self._rest, b"", False
-        return [_shown(line)] if line else []
-
-    def _join(self, piece: bytes) -> bytes | None:
-        return None if self._skipping else self._rest + piece
-
-    @staticmethod
-    def _overwritten(line: bytes) -> bytes:
-        """Only what a later carriage return can still leave visible; keeps a bar of hours from growing."""
-        start = line.rstrip(b"\r").rfind(b"\r")
-        return line[start + 1 :] if start >= 0 else line
-
-
-def _shown(line: bytes) -> str:
-    visible = line.rstrip(b"\r").rsplit(b"\r", 1)[-1]
-    if len(visible) > LONGEST_LINE:
-        return visible[:LONGEST_LINE].decode(errors="replace") + _CUT
-    return visible.decode(errors="replace").replace("\0", "\ufffd")
 
 
 class _UnfinishedLine:
@@ -249,7 +197,7 @@ def _opened(path: Path) -> int:
     return open_shared(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
 
-class WorkerOutput:
+class WorkerOutput(Stream):
     """The reading end of one worker's pipe. `errors`: a second one for stderr, if the log keeps the streams apart.
 
     `file`: the user's own, which takes stdout instead of a pipe. It is read back for the log.
@@ -263,17 +211,9 @@ class WorkerOutput:
         stdout: "WorkerOutput | None" = None,
         file: int | None = None,
     ) -> None:
-        self.is_file = file is not None and log.stderr is not None
-        if file is not None and self.is_file:
-            self.reader, self.writer = os.open(f"/proc/self/fd/{file}", os.O_RDONLY), os.dup(file)
-            os.lseek(self.reader, 0, os.SEEK_END)
-        else:
-            self.reader, self.writer = os.pipe2(os.O_CLOEXEC)
-            os.set_blocking(self.reader, False)
-            with contextlib.suppress(OSError):  # beyond the user's limit: the default size does too
-                fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, _AT_ONCE)
+        super().__init__(os.dup(file) if file is not None and log.stderr else None)
+        self.is_file = self.path is not None
         self._log, self._generation, self._rank = log, generation, rank
-        self.splitter = LineSplitter()
         self._last: deque[str] = stdout._last if stdout else deque(maxlen=KEPT_LINES)  # noqa: SLF001
         self.errors = WorkerOutput(log, generation, rank, self) if log.stderr and not stdout else None
         self._spool = None if stdout or self.is_file else log.stdout
@@ -303,10 +243,10 @@ class WorkerOutput:
         """Take over what is there, up to a portion. Stderr comes last, as a traceback does."""
         taken = 0
         if self.is_file and self.open:
-            self._read_back()
-        while (self.open and not self.is_file if last else self.readable) and taken < _AT_ONCE:
+            self._drain_file()
+        while (self.open and not self.is_file if last else self.readable) and taken < AT_ONCE:
             try:
-                data = os.read(self.reader, _AT_ONCE if self._log.limit.flooding or self._is_data else 65536)
+                data = os.read(self.reader, AT_ONCE if self._log.limit.flooding or self._is_data else 65536)
             except BlockingIOError:
                 break
             taken += len(data)
@@ -319,14 +259,11 @@ class WorkerOutput:
             self.errors.drain()
 
     @contained("output")
-    def _read_back(self) -> None:
-        """Of more than a portion only the end, so that the agent never falls behind."""
-        size, position = os.fstat(self.reader).st_size, os.lseek(self.reader, 0, os.SEEK_CUR)
-        start = os.lseek(self.reader, max(size - _AT_ONCE, position * (position <= size)), os.SEEK_SET)
-        data = os.read(self.reader, size - start)
-        if start > position:
-            self._log.limit.skip(start - position, time.monotonic())
-            self.splitter, data = LineSplitter(), data.partition(b"\n")[2]
+    def _drain_file(self) -> None:
+        data = self.read_back(AT_ONCE)
+        if self.skipped:
+            self._log.limit.skip(self.skipped, time.monotonic())
+            self.skipped = 0
         if data:
             self._feed(data)
 
@@ -334,7 +271,7 @@ class WorkerOutput:
     def _feed(self, data: bytes) -> None:
         if self._spool:
             self._spool.feed(self._rank, data)
-        if self._log.limit.flooding or (self._is_data and len(data) > _AT_ONCE // 2):
+        if self._log.limit.flooding or (self._is_data and len(data) > AT_ONCE // 2):
             kept = abridged(data)
             self._log.limit.skip(len(data) - len(kept), time.monotonic())
             if self._log.stderr and not self.errors:
