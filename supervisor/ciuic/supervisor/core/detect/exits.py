@@ -16,7 +16,7 @@ from ciuic.supervisor.core.detect.non_finite import awaits_other_nodes, explaine
 from ciuic.supervisor.core.detect.slurm_output import explain_job
 from ciuic.supervisor.core.messages.labels import cause_label, label
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers, progress, some
+from ciuic.supervisor.core.model.context import JudgeInput, progress, some
 from ciuic.supervisor.core.model.observation import NodeSeen, Observation
 from ciuic.supervisor.core.model.progress_sources import knows_step
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -47,7 +47,7 @@ _SLURM_ENDS = frozenset({Cause.PREEMPTED, Cause.TIME_LIMIT, Cause.CANCELLED})  #
 def ends(inputs: JudgeInput) -> tuple[End, ...]:
     """How each worker of this generation ended: records, and beats where they are sooner. Ordered ends are left out."""
     if not inputs.observation.exits and all(
-        item.exit_code is None for item in distinct_workers(inputs.observation)
+        item.exit_code is None for item in inputs.observation.distinct_workers
     ):
         return ()
     seen = {

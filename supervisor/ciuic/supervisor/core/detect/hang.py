@@ -41,7 +41,6 @@ from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.context import (
     JudgeInput,
-    distinct_workers,
     is_training,
     output_idle_s,
     position,
@@ -121,7 +120,7 @@ def _after_loader_hang(inputs: JudgeInput, found: Standstill) -> Standstill:
 
 def _all_moving(inputs: JudgeInput) -> bool:
     """Whether no limit can have passed. This spares a large healthy run the search for the rank that is behind."""
-    idle_s = max((worker.idle_s for worker in distinct_workers(inputs.observation)), default=0.0)
+    idle_s = max((worker.idle_s for worker in inputs.observation.distinct_workers), default=0.0)
     return inputs.history.open_stall is None and idle_s <= shortest_limit_s(inputs.config.monitor)
 
 

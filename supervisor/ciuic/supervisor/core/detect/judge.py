@@ -42,7 +42,6 @@ from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.capabilities import Capability, can
 from ciuic.supervisor.core.model.context import (
     JudgeInput,
-    distinct_workers,
     is_training,
     rank_count,
     some,
@@ -252,7 +251,7 @@ def _waiting_in_queue(inputs: JudgeInput) -> Verdict | None:
 def _starting(inputs: JudgeInput) -> Verdict | None:
     """Until every worker has finished its first step of this generation."""
     observation = inputs.observation
-    kinds = distinct_workers(observation)
+    kinds = observation.distinct_workers
     watched = witnesses(kinds)
     exact = can(observation, inputs.config, Capability.FULL_PROGRESS)
     signals = exact or any(map(has_signal, watched))

@@ -11,7 +11,7 @@ from ciuic.supervisor.core.detect.interruptions import why_saved
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers, progress, some, workers_by_node
+from ciuic.supervisor.core.model.context import JudgeInput, progress, some
 from ciuic.supervisor.core.model.observation import NodeSeen
 from ciuic.supervisor.core.model.progress_sources import common_step, steps_are_timed
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -187,7 +187,7 @@ def judge_problems(inputs: JudgeInput) -> Verdict | None:
 def judge_gave_up(inputs: JudgeInput) -> Verdict | None:
     """CRASHED before any worker ran: agents left with a failure, and too few are there to start."""
     observation = inputs.observation
-    if inputs.ending or distinct_workers(observation) or (inputs.launched and observation.exits):
+    if inputs.ending or observation.distinct_workers or (inputs.launched and observation.exits):
         return None
     left = [(seen, beat) for seen, beat in observation.agents if beat.done_code not in _NO_FAULT]
     needed = [pair for pair in left if pair[0].node in inputs.member_set] if inputs.members else left
@@ -218,7 +218,7 @@ def judge_saved_early(inputs: JudgeInput) -> Verdict | None:
     observation = inputs.observation
     ours = [beat for _, beat in observation.agents]
     if (
-        distinct_workers(observation)
+        observation.distinct_workers
         or (inputs.launched and observation.exits)
         or not ours
         or any(beat.done_code != ExitCode.SAVED for beat in ours)
@@ -253,7 +253,7 @@ def judge_start(inputs: JudgeInput) -> Verdict | None:
         inputs.launched and steps_are_timed(worker for _, worker in inputs.live_workers)
     ):
         return None
-    with_workers = set(workers_by_node(observation))
+    with_workers = set(observation.workers_by_node)
     if inputs.launched:  # a script need not use every node, and its ranks may have finished
         with_workers |= {
             seen.node

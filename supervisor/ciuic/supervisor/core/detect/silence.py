@@ -6,7 +6,7 @@ from ciuic.messages import Message
 from ciuic.states import Cause, Phase, VerdictKind
 from ciuic.supervisor.core.detect.stall import _inactive_s
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers, output_idle_s
+from ciuic.supervisor.core.model.context import JudgeInput, output_idle_s
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.progress_sources import has_signal
 from ciuic.supervisor.core.model.training import training_of
@@ -79,6 +79,6 @@ def silence_over(history: History, observation: Observation, config: RunConfig, 
 
 def _quiet_s(observation: Observation) -> float | None:
     """Seconds since output on any node. None if a worker has a progress signal, or no agent measures it."""
-    if any(map(has_signal, distinct_workers(observation))):
+    if any(map(has_signal, observation.distinct_workers)):
         return None
     return output_idle_s(observation)

@@ -14,7 +14,7 @@ from ciuic.supervisor.core.detect.suspects import (
     rank_numbers,
 )
 from ciuic.supervisor.core.model.capabilities import Capability, can
-from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers
+from ciuic.supervisor.core.model.context import JudgeInput
 from ciuic.supervisor.core.model.progress_sources import has_signal, is_frozen, is_stopped
 from ciuic.supervisor.core.model.verdict import Verdict
 
@@ -23,7 +23,7 @@ def judge_stopped(inputs: JudgeInput) -> Verdict | None:
     """A stopped process of a custom script is a hang in any phase, with or without a progress signal."""
     if can(inputs.observation, inputs.config, Capability.FULL_PROGRESS) or inputs.ending:
         return None
-    if not any(map(is_stopped, distinct_workers(inputs.observation))):
+    if not any(map(is_stopped, inputs.observation.distinct_workers)):
         return None
     live = inputs.live_workers
     stopped = [pair for pair in live if is_stopped(pair[1]) and inputs.is_fresh(pair[0])]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from ciuic.messages import Message, join
 from ciuic.states import AgentPhase, VerdictKind
-from ciuic.supervisor.core.model.context import JudgeInput, distinct_workers, some
+from ciuic.supervisor.core.model.context import JudgeInput, some
 from ciuic.supervisor.core.model.progress_sources import has_signal, is_unwatched, steps_are_timed
 from ciuic.supervisor.core.model.verdict import Verdict
 
@@ -41,7 +41,7 @@ def _nodes(inputs: JudgeInput) -> str:
 
 
 def _ranks(inputs: JudgeInput) -> str:
-    if not any(map(is_unwatched, distinct_workers(inputs.observation))):
+    if not any(map(is_unwatched, inputs.observation.distinct_workers)):
         return ""
     silent = [(seen, worker) for seen, worker in inputs.live_workers if is_unwatched(worker)]
     if not silent or not steps_are_timed(worker for _, worker in inputs.live_workers):

@@ -151,13 +151,13 @@ class JudgeInput(Facts):
         """Whether the program reports its progress itself. A custom script may never do so."""
         return self._full_progress or any(
             worker.source is Source.PROGRAM and worker.phase is not Phase.UNKNOWN
-            for worker in distinct_workers(self.observation)
+            for worker in self.observation.distinct_workers
         )
 
     @cached_property
     def step_known(self) -> bool:
         """False for a custom script whose workers do not count steps."""
-        kinds = distinct_workers(self.observation)
+        kinds = self.observation.distinct_workers
         return self._full_progress or not kinds or any(map(knows_step, kinds))
 
     @property
@@ -214,23 +214,13 @@ def with_recorded_resume(observation: Observation, history: History, config: Run
     return observation
 
 
-def distinct_workers(observation: Observation) -> list[WorkerHeartbeat]:
-    """This generation's workers without repetitions, so that a healthy run's rules need not visit every rank."""
-    return observation._kinds  # noqa: SLF001
-
-
-def workers_by_node(observation: Observation) -> dict[str, int]:
-    """The nodes that have workers of this generation, and how many."""
-    return observation.workers_by_node
-
-
 def worker_count(observation: Observation) -> int:
-    return sum(workers_by_node(observation).values())
+    return sum(observation.workers_by_node.values())
 
 
 def rank_count(observation: Observation) -> int:
     """Workers other than the command that starts the ranks."""
-    if any(worker.stand_in for worker in distinct_workers(observation)):
+    if any(worker.stand_in for worker in observation.distinct_workers):
         return sum(not worker.stand_in for _, worker in observation.workers)
     return worker_count(observation)
 
@@ -254,10 +244,10 @@ def output_idle_s(observation: Observation) -> float | None:
 
 def is_training(observation: Observation, history: History) -> bool:
     """Whether this generation is past its start: it has done a step, or shows the best sign of that which it can."""
-    watched = witnesses(distinct_workers(observation))
+    watched = witnesses(observation.distinct_workers)
     if not watched or any(is_frozen(worker, worker.idle_s) for worker in watched):
         return False
-    if not launched(observation) and not set(observation.members) <= set(workers_by_node(observation)):
+    if not launched(observation) and not set(observation.members) <= set(observation.workers_by_node):
         return False
     sources = set(map(signal_of, watched))
     if sources == {Source.PROCESS}:

@@ -265,12 +265,14 @@ class Observation:
     @cached_property
     def step(self) -> int:
         """Steps that every worker has completed; -1 before all of them report."""
-        return common_step(self._kinds)
+        return common_step(self.distinct_workers)
 
     @cached_property
     def workers_by_node(self) -> dict[str, int]:
+        """The nodes that have workers of this generation, and how many."""
         return {node: len(beat.workers) for node, beat in self.current_beats.items() if beat.workers}
 
     @cached_property
-    def _kinds(self) -> list[WorkerHeartbeat]:
+    def distinct_workers(self) -> list[WorkerHeartbeat]:
+        """This generation's workers without repetitions, so that a healthy run's rules need not visit every rank."""
         return distinct(chain.from_iterable(beat.workers for beat in self.current_beats.values()))

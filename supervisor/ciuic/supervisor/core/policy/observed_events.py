@@ -21,7 +21,7 @@ from ciuic.messages import Message
 from ciuic.states import Cause, ControlPhase, VerdictKind
 from ciuic.supervisor.core.detect.causes import cause_in
 from ciuic.supervisor.core.detect.gpus import faults_of
-from ciuic.supervisor.core.model.context import distinct_workers, is_training, runs_mute
+from ciuic.supervisor.core.model.context import is_training, runs_mute
 from ciuic.supervisor.core.model.dating import dated, happened_at
 from ciuic.supervisor.core.model.goodput import pace_before, steps_to_repeat
 from ciuic.supervisor.core.model.observation import CheckpointReading, Observation
@@ -93,7 +93,7 @@ def recovered(
 
 def _has_taken_over(history: History, observation: Observation) -> bool:
     """Whether the new generation's restart has gone well."""
-    alive = all(worker.exit_code is None for worker in distinct_workers(observation))
+    alive = all(worker.exit_code is None for worker in observation.distinct_workers)
     return is_training(observation, history) and (alive or observation.resume_step is not None)
 
 
@@ -237,7 +237,7 @@ def _saved_between(history: History, observation: Observation) -> tuple[int, ...
 
 def _save_failed(history: History, observation: Observation) -> tuple[Body, ...]:
     """What rank 0 says of its newest save. The words name the checkpoint, so that one failure is told once."""
-    if not any(worker.save_error for worker in distinct_workers(observation)):
+    if not any(worker.save_error for worker in observation.distinct_workers):
         return ()
     said = next(worker for _, worker in observation.workers if worker.save_error)
     known = history.save_failure
