@@ -1,8 +1,7 @@
 """No text makes a parser of logs, Slurm's output or sbatch scripts crash or take more than linear work."""
 
 import contextlib
-import json
-from pathlib import Path, PurePath
+from pathlib import PurePath
 
 import pytest
 
@@ -17,13 +16,10 @@ from ciuic.slurm.sbatch import header, options, review
 from ciuic.slurm.sbatch.concealed import conceal_script
 from ciuic.slurm.sbatch.resources import job_settings
 from ciuic.slurm.scheduler.nodes import parse_sinfo
-from ciuic.slurm.scheduler.slurm_json import read_jobs
 from ciuic.slurm.scheduler.squeue import parse_sacct, parse_scontrol, parse_squeue
 from ciuic.supervisor.core.detect.slurm_output import explain_job, node_by_number, slurms_own
 from ciuic.system import hostlist
-from tests.parsers.mutations import TooMuchWorkError, bounded_work, damaged, pumped, retyped
-
-SLURM_JSON = sorted((Path(__file__).parents[1] / "data/slurm_json").glob("s*.json"))
+from tests.parsers.mutations import TooMuchWorkError, bounded_work, damaged, pumped
 
 
 def sbatch_header(text):
@@ -73,7 +69,6 @@ SAMPLES = {
     parse_sinfo: "n1|idle~|main*|none\nn2|drained*|main*|Prolog error\n",
     partition_limits: "PartitionName=a MaxTime=2-00:00:00 MaxMemPerNode=1.50T Gres=gpu:a100:8(S:0-1),gpu:2\n",
     pending_reason: "PENDING: QOSMaxGRESPerJob, Job's QOS not permitted to use this partition (a allows b)",
-    read_jobs: '{"jobs": [{"job_id": 1, "job_state": ["RUNNING"], "nodes": "n[1-2]", "exit_code": 9}]}',
     reported_failure: "srun: error: n1: tasks 0-1,3: Exited with exit code 1",
     job_output: (
         "srun: error: eio_handle_mainloop: missing step on node 1\n"
@@ -123,9 +118,3 @@ def test_damaged_text_is_read_or_refused(parse, count):
 @pytest.mark.parametrize("count", [4, pytest.param(150, marks=pytest.mark.slow)])
 def test_repetition_takes_linear_work(parse, count):
     assert not failures(parse, pumped(SAMPLES[parse], count))
-
-
-@pytest.mark.parametrize("path", SLURM_JSON, ids=lambda path: path.stem)
-def test_slurm_json_of_another_shape_is_read_or_refused(path):
-    value = json.loads(path.read_text())
-    assert not failures(read_jobs, map(json.dumps, retyped({"jobs": value["jobs"][:1]}, 100)))

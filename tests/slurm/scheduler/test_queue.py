@@ -153,6 +153,14 @@ OTHER = "JobId=12 JobName=somebody-else JobState=RUNNING Reason=None"
         ),
         ({"squeue": ok("12|RUNNING|None|n1|somebody-else|x"), "scontrol": ok(OTHER)}, JobState.GONE),
         ({"squeue": ok(), "scontrol": failed("Socket timed out")}, JobState.UNKNOWN),
+        # A new state word, or an answer that cannot be parsed, never makes a job a finished one.
+        ({"squeue": ok("12|FLAG_OF_TOMORROW|None|n1|deep-1|x")}, JobState.UNKNOWN),
+        ({"squeue": ok(), "scontrol": ok("JobId=12 JobState=FLAG_OF_TOMORROW")}, JobState.UNKNOWN),
+        ({"squeue": ok(), "scontrol": ok("JobId=12 JobStatus=COMPLETED")}, JobState.UNKNOWN),
+        (
+            {"squeue": ok(), "scontrol": FORGOTTEN, "sacct": ok("12|FLAG_OF_TOMORROW|0:0|n1|deep-1")},
+            JobState.UNKNOWN,
+        ),
     ],
 )
 def test_slurm_is_believed_only_when_it_answers(answers, state):

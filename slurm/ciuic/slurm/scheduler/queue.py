@@ -229,8 +229,6 @@ class SlurmQueue:
     def _seen(self, job: Job, row: Row | None, known: Mapping[str, nodes.NodeRow]) -> JobSeen:
         """`known`: the nodes of all ending jobs."""
         listed_ending = row is not None and row.state is JobState.ENDING
-        if row is not None and row.state is JobState.UNKNOWN:
-            row = squeue.in_full(row, self._ask)
         if row is not None and row.state.ended:  # squeue does not tell the exit code
             row = squeue.show_job(row.job_id, self._ask) or row
         if row is None and job.job_id:

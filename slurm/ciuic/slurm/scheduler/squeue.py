@@ -1,4 +1,4 @@
-"""Runs and parses squeue, scontrol and sacct. Text output is preferred, because the JSON changes yearly."""
+"""Runs and parses squeue, scontrol and sacct. Only their text is read, because the JSON changes yearly."""
 
 import os
 import re
@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from ciuic.messages import Message
 from ciuic.slurm.scheduler.job_states import Row, reason_of, state_of
-from ciuic.slurm.scheduler.slurm_json import read_jobs
 from ciuic.states import JobState
 from ciuic.system import hostlist
 from ciuic.system.errors import located
@@ -23,7 +22,6 @@ _SACCT = "JobID,State,ExitCode,NodeList,JobName"
 _ENDED = "BF,CA,CD,DL,F,NF,OOM,PR,TO"  # sacct's letters for every state in which a job is over
 # --all: also in hidden partitions. --verbose: the client says when the controller's rate limit makes it wait.
 _LIST = ("squeue", "--me", "--all", "--verbose", "-h", "-t", "all", "-r", "-o", "%i|%T|%r|%N|%j|%k")
-_LIST_JSON = ("squeue", "--me", "--all", "-t", "all", "--json")
 _ACCOUNTING_OFF = re.compile(r"accounting storage is disabled|sacct: not installed", re.IGNORECASE)
 
 
@@ -138,24 +136,10 @@ def show_job(job_id: str, ask: Ask = ask) -> Row | None:
     if answer is None:
         return None
     if answer.code == 0:
-        return _in_full(parse_scontrol(answer.out), job_id, _LIST_JSON, ask)
+        return parse_scontrol(answer.out)
     if "invalid job id" not in answer.err.lower():
         return None
     return _remembered(job_id, ask)
-
-
-def in_full(row: Row, ask: Ask = ask) -> Row:
-    """The row again, from Slurm's JSON where its text says a word that we do not know."""
-    return _in_full(row, row.job_id, _LIST_JSON, ask) or row
-
-
-def _in_full(row: Row | None, job_id: str, command: Sequence[str], ask: Ask) -> Row | None:
-    if row is not None and row.state is not JobState.UNKNOWN:
-        return row
-    answer = ask(command)
-    found = read_jobs(answer.out) if answer is not None and answer.code == 0 else None
-    # The squeue of 22.05 shows all jobs whatever it is asked for.
-    return next((item for item in found or [] if item.job_id == job_id), row)
 
 
 def _remembered(job_id: str, ask: Ask) -> Row:
@@ -174,7 +158,6 @@ def _remembered(job_id: str, ask: Ask) -> Row:
     if row is None:
         reason = Message("scheduler.unknown_job")
         return Row(job_id=job_id, state=JobState.GONE, reason=reason)
-    row = _in_full(row, job_id, ["sacct", "-X", "--json", "-j", job_id], ask) or row
     if not row.state.ended:
         return _unclear(job_id, Message("scheduler.accounting_stale", state=row.reason))
     return row
