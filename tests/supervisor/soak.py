@@ -359,7 +359,6 @@ class Soak:
         executor.submit_attempt = self.cluster.submit
         executor.find_attempt = self.cluster.find
         executor.list_nodes = lambda **_: None
-        executor.keep_facts = lambda *_: None
         append = JournalWriter.append
 
         def dies(book: JournalWriter, body: ev.Body) -> None:

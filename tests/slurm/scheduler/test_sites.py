@@ -17,16 +17,15 @@ from tests.slurm.scheduler.test_queue import JOB, Clients, ok
 ENDED = "JobId=12 JobName=deep-1 JobState={} Reason=None ExitCode=0:0 PreemptTime={} NodeList=n[1-3]"
 
 
-def test_every_query_includes_hidden_partitions(tmp_path: Path) -> None:
+def test_every_query_includes_hidden_partitions() -> None:
     clients = Clients(
         squeue=ok("12|NEW_FLAG|None|n1|deep-1|x"), scontrol=ok(ENDED.format("NEW_FLAG", "None"))
     )
     SlurmQueue(clients).poll([JOB])
     squeue.show_job("12", clients)
     nodes.list_nodes(names=["n1"], ask=clients)
-    nodes.keep_facts(["n1"], tmp_path / "facts", clients)
     user_steps("12", clients)
-    assert len(clients.asked) > 6
+    assert len(clients.asked) >= 4
     assert [command for command in clients.asked if "--all" not in command] == []
 
 

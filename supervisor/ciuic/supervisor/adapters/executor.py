@@ -22,7 +22,7 @@ from ciuic.messages.compose import because
 from ciuic.slurm.location import run_arguments
 from ciuic.slurm.scheduler.find import Finding, find_attempt
 from ciuic.slurm.scheduler.live_jobs import recorded_job_id
-from ciuic.slurm.scheduler.nodes import keep_facts, list_nodes, release_nodes
+from ciuic.slurm.scheduler.nodes import list_nodes, release_nodes
 from ciuic.slurm.scheduler.queue import Job, QueueClient
 from ciuic.slurm.scheduler.timeouts import QueryDeadline, unheard
 from ciuic.slurm.submission.request import attempt_tag
@@ -112,7 +112,7 @@ class ActionExecutor:
                 self.say(Message("daemon.dumping", reason=action.reason))
                 self._write_control(current, Order(id=action.order, kind=action.kind))
                 if action.kind is OrderKind.EVIDENCE:
-                    self._handle_failed_nodes(action.attempt, current.generation)
+                    self._release_lost_nodes(action.attempt, current.generation)
             case do.Flush():
                 self.say(Message("recovery.flush"))
                 self.journal.append(ev.FlushOrdered(attempt=action.attempt))
@@ -320,7 +320,7 @@ class ActionExecutor:
             ),
             *([Order(id=action.evidence, kind=OrderKind.EVIDENCE)] if action.evidence else []),
         )
-        self._handle_failed_nodes(action.attempt, action.generation - 1)
+        self._release_lost_nodes(action.attempt, action.generation - 1)
 
     def _start_cold(self, action: StartCold) -> None:
         known = self.history.generation(action.attempt, action.generation)
@@ -374,14 +374,12 @@ class ActionExecutor:
         orders = [Order(id=action.order, kind=action.kind, args=args)] if action.order else []
         self._write_control(current, *orders)
 
-    def _handle_failed_nodes(self, attempt: int, generation: int) -> None:
-        """In the background, store Slurm's state of the failed nodes as evidence, and release lost ones."""
+    def _release_lost_nodes(self, attempt: int, generation: int) -> None:
+        """In the background, remove the nodes that this generation has lost from the job."""
         known = self.history.generation(attempt, generation)
         failure = known.failure if known else None
         if failure is None or not failure.nodes or not executor_of(self.config.job).scheduler:
             return
-        path = self.journal.run.attempt(attempt).evidence(generation) / "scheduler.txt"
-        Thread(target=keep_facts, args=(failure.nodes, path), daemon=True).start()
         if failure.verdict == VerdictKind.NODE_LOST:
             lost = (
                 job_id_of(self.history, attempt),
