@@ -48,7 +48,7 @@ class ReadAhead:
         counts, self._counts, agrees = self._counts, Counter(), True
         own = sum(counts[number] for number in {before, running})  # other passes only look at batches
         count, ended = (
-            own if running and not self._resumed else counts.total(),
+            own if running and not self._resumed else sum(counts.values()),
             running != before or not running,
         )
         if self._first is None:

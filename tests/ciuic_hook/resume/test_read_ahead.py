@@ -71,7 +71,8 @@ def doubled(batch):
 @pytest.mark.parametrize("takes", [1, 2])
 @pytest.mark.parametrize("count", [0, 1, 2])
 @pytest.mark.parametrize("kind", [across, within])
-def test_a_resume_after_any_step_gets_the_same_batches(kind, count, takes):
+def test_a_resume_after_any_step_gets_the_same_batches(kind, count, takes, monkeypatch):
+    monkeypatch.delattr(collections.Counter, "total")  # as in Python 3.9
     run = partial(train, lambda loader: kind(loader, count, doubled), lambda _: takes)
     seen, states = run()
     assert [state["ahead"]["exact"] for _, state, _ in states[1:]] == [True] * (STEPS - 1)
