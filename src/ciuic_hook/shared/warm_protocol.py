@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from ciuic_hook.shared.training import retry
+
 VARIABLE = "CIUIC_WARM"  # which processes get a rank proxy
 ANY, DIRECT = "any", "direct"  # DIRECT: only the agent's own commands, and ranks below a launcher
 KEEPER, WITNESS, TEMPLATE = HELPERS = ("ciuic-keeper", "ciuic-signals", "ciuic-template")  # process names
@@ -12,7 +14,7 @@ HOLD, START, RELEASE = "hold", "start", "release"
 CHANGING = frozenset(
     f"CIUIC_{name}"
     for name in ("GENERATION", "RANKS", "CHECKPOINT", "MIN_STEP", "MAX_STEP", "SKIP_WINDOWS", "DISK_ONLY")
-) | {"CIUIC_FAILED_STEP", "CIUIC_SUSPECT_STEP", "CIUIC_SKIP_STEPS", "SLURM_RESTART_COUNT"}
+) | {*retry.VARIABLES, "SLURM_RESTART_COUNT"}
 
 
 def order_path(folder: str, keeper: int) -> str:

@@ -18,6 +18,7 @@ from ciuic_hook.shared import warm_protocol
 from ciuic_hook.shared.process_role import restart_path
 from ciuic_hook.shared.record import read_records
 from ciuic_hook.shared.saves.ledger import EntryReader, described_program
+from ciuic_hook.shared.training.retry import Retry
 from ciuic_hook.warm import pids
 from tests.ciuic_hook.conftest import HookedJob
 from tests.waiting import wait_for
@@ -398,3 +399,7 @@ if os.environ["CIUIC_GENERATION"] == "2":
     pid = rank.restart()[0]
     wait_for(lambda: not Path(f"/proc/{pid}").exists())
     assert (rank.folder / "results").read_text() == "complete"
+
+
+def test_a_warm_restart_gets_all_that_is_known_of_earlier_failures():
+    assert set(Retry(*[1] * len(Retry._fields)).variables()) <= warm_protocol.CHANGING
