@@ -12,16 +12,14 @@ from typing import Any, NoReturn
 
 from ciuic_hook.runtime.rank_state import Rank
 from ciuic_hook.shared.log import attempt, note
-from ciuic_hook.shared.progress import Capability, StopVote
-from ciuic_hook.shared.training.agreement import Votes
-from ciuic_hook.shared.training.session import Session
+from ciuic_hook.shared.progress import Capability, StopVote, offer
 from ciuic_progress import DelayedSigterm, ExitCode, StopFlag
 
 FEATURE = "saving on request"
 _LAUNCHER_PAUSE_S = 1.0  # lets the agent hold the launcher, which would kill the ranks that exit later
 
 
-class SaveRequest(Session):
+class SaveRequest:
     """Handles requests to save during one training. Ranks do not communicate until the signal arrives."""
 
     _flag: StopFlag | None = None  # outlives a training: a late signal must neither kill nor get lost
@@ -29,7 +27,7 @@ class SaveRequest(Session):
     _trainings = 0
 
     def __init__(self, rank: Rank) -> None:
-        super().__init__(rank.page, Capability.SAVE_ON_REQUEST)
+        offer(rank.page, Capability.SAVE_ON_REQUEST)
         SaveRequest._trainings += 1
         self._rank = rank
         self._vote = StopVote(f"ciuic/save/{SaveRequest._trainings}").reached
@@ -65,10 +63,7 @@ class SaveRequest(Session):
         A resume from an epoch's last step would skip what follows the epoch, so that save waits for one step.
         """
         self._waits = ends_epoch and not self._waits
-        if self._waits:
-            return False
-        agreed = self.before_update(Votes(stop=self._stop_agreed(step)))
-        return self.after_step(agreed, 0.0, last=False).leave
+        return not self._waits and self._stop_agreed(step)
 
     def _stop_agreed(self, step: int) -> bool:
         if not self._rank.record.saves:
@@ -97,7 +92,7 @@ class SaveRequest(Session):
     def close(self) -> None:
         """A rank that is leaving keeps its capability, which tells the agent that it has announced its exit."""
         if self._rank.record.exit_code is None:
-            super().close()
+            offer(self._rank.page, Capability.SAVE_ON_REQUEST, offered=False)
             self._rank.update(saves=False)
 
 

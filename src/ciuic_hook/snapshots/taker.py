@@ -27,7 +27,7 @@ from ciuic_hook.runtime.numerics import watch
 from ciuic_hook.runtime.patching import is_compiling
 from ciuic_hook.shared.log import attempt, from_a_signal, note
 from ciuic_hook.shared.measuring.stopwatch import saving
-from ciuic_hook.shared.progress import NullPage, Phase, ProgressRecord
+from ciuic_hook.shared.progress import Capability, NullPage, Phase, ProgressRecord, offer
 from ciuic_hook.shared.saves.ledger import Kind
 from ciuic_hook.shared.snapshots.capture import Files
 from ciuic_hook.shared.snapshots.client import Client, coded, coded_reason
@@ -36,7 +36,6 @@ from ciuic_hook.shared.snapshots.schedule import Boundary, Risks, Urgency, urgen
 from ciuic_hook.shared.snapshots.wire import Fields
 from ciuic_hook.shared.snapshots.writer import SnapshotWriter, State
 from ciuic_hook.shared.training.agreement import Ranks, Votes
-from ciuic_hook.shared.training.session import Session
 from ciuic_hook.shared.verification.tensors import addresses
 from ciuic_hook.snapshots.dcp_files import DcpFiles
 
@@ -81,7 +80,6 @@ class SnapshotTaker:
         self.resumed = ""  # the name of the snapshot that was loaded
         self._folder = os.path.join(job.mailbox, f"snapshot-{os.getpid()}-{job.trainings}")
         self._writer: SnapshotWriter | None = None
-        self._session: Session | None = None
         self._ending = ""  # why this rank votes to end the snapshots
         self._taken = (-1, 0)  # the step of the last snapshot, and the number of earlier ones of that step
         self._boundary = Boundary.PLAIN  # of the last snapshot
@@ -145,7 +143,7 @@ class SnapshotTaker:
             environment=job.snapshot_variables(training),
             ahead=False,
         )
-        self._session = Session(page, 0, writer)
+        offer(page, Capability.SNAPSHOTS, offered=writer.enabled)
         register = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook
         self._hook = register(partial(_before_optimizer_step, writer))
 
@@ -323,7 +321,7 @@ class SnapshotTaker:
         self._vote_at = float("inf")
         for close in (
             self._hook and self._hook.remove,
-            self._session and self._session.close,
+            self._writer and partial(offer, self._page, Capability.SNAPSHOTS, offered=False),
             self._writer and self._writer.close,
         ):
             if close:

@@ -32,9 +32,7 @@ def test_every_module_imports_with_the_standard_library_alone(job, python):
     """
     done = job.run(python, "-I", "-S", job.write("main.py", program))
     assert (done.returncode, done.stderr) == (0, "")
-    assert {"ciuic_hook.shared.training.session", "ciuic_hook.shared.snapshots.writer"} <= set(
-        done.stdout.split()
-    )
+    assert {"ciuic_hook.runtime.saving", "ciuic_hook.shared.snapshots.writer"} <= set(done.stdout.split())
 
 
 def test_a_plain_loop_can_be_an_adapter_and_its_snapshot_outlives_it(job, python):
@@ -46,27 +44,26 @@ def test_a_plain_loop_can_be_an_adapter_and_its_snapshot_outlives_it(job, python
     program = f"""
         import os, sys, torch
         from ciuic_hook.shared.training.agreement import Votes
-        from ciuic_hook.shared.training.session import Session
         from ciuic_hook.shared.snapshots.writer import SnapshotWriter, State
         from ciuic_progress import page_from_environment
 
         page, weights = page_from_environment(), torch.zeros(3)
         writer = SnapshotWriter(0, torch.device("cpu"), page, interval=1)
-        session = Session(page, 0, writer)
-        for step in range(1, 5):
-            votes = session.before_update(Votes(stop=step == 4))
+        for step in range(1, 4):
+            votes = writer.before_update(Votes())
             weights += 1
-            decision = session.after_step(votes, 0.1, last=False)
-            print(*decision)
-            if decision.snapshot:
+            print(due := writer.due(votes))
+            if due:
                 state = State({{**{encode_manifest(manifest)!r}, "step": step}}, {{"w.pt": weights}})
                 writer.store({[checkpoint_name(step, 1, 1) for step in range(4)]}[step], lambda: state, started=0.0)
+        writer.before_update(Votes(stop=True))
+        weights += 1
         assert "ciuic" not in sys.modules
     """
     with Servers(RunDir(path=job.folder / "run")) as servers:
         servers.generation(1)
         done = job.run(python, job.write("main.py", program), **servers.environment("0"))
-        assert (done.stderr, done.stdout) == ("", "True False\n" * 3 + "False True\n")
+        assert (done.stderr, done.stdout) == ("", "True\n" * 3)
         servers.generation(2)
         client = SnapshotClient.connect(servers.environment("0"), 0)
         found = client.find(bounds=Bounds(), skip_windows=(), newer_than=-1).found
@@ -74,7 +71,6 @@ def test_a_plain_loop_can_be_an_adapter_and_its_snapshot_outlives_it(job, python
             content = os.pread(file.fileno(), 1 << 20, 0)
         client.close()
     assert (found.manifest.step, torch.load(io.BytesIO(content)).tolist()) == (3, [3, 3, 3])
-    assert job.page(job.records()[0]).capabilities == 16
 
 
 WRAPPERS = """

@@ -38,9 +38,8 @@ from ciuic.trainer.step import Instruments, Outcome, StepRequests, refuse_broken
 from ciuic_hook.shared.measuring.batch_record import Record
 from ciuic_hook.shared.measuring.flops import flop_facts
 from ciuic_hook.shared.measuring.stopwatch import stopwatch
-from ciuic_hook.shared.progress import Capability, ProgressRecord
+from ciuic_hook.shared.progress import Capability, ProgressRecord, offer
 from ciuic_hook.shared.snapshots.schedule import following
-from ciuic_hook.shared.training.session import Session
 from ciuic_progress import StopFlag
 
 log = logging.getLogger(__name__)
@@ -81,11 +80,6 @@ class TrainingLoop:
     cross_check: CrossCheck
 
     @cached_property
-    def _session(self) -> Session:
-        """The ranks' votes travel with the step's own all-reduce."""
-        return Session(self.page, _CAPABILITIES, self.snapshots)
-
-    @cached_property
     def _batch_record(self) -> Record:
         return Record(os.environ.get("CIUIC_PAGE", ""))
 
@@ -111,6 +105,7 @@ class TrainingLoop:
 
     def _train(self, progress: Progress, compiler: CompiledLayers | None) -> ExitCode:
         self.hot.take_over(progress.step)
+        offer(self.page, _CAPABILITIES | (Capability.SNAPSHOTS if self.snapshots.enabled else 0))
         clock = clock_for(self.ranks.device, wanted=self.control.adaptive)
         while not self.finished(progress):
             started = time.perf_counter()
@@ -143,16 +138,17 @@ class TrainingLoop:
                 seconds=seconds,
                 val_loss=val_loss,
             )
-            decision = self._session.after_step(agreed, seconds, last=self.finished(progress))
-            last = decision.leave or self.finished(progress)
+            self.snapshots.pace.stepped(seconds)
+            last = agreed.stop or self.finished(progress)
             saving = last or agreed.save or agreed.due or self.cadence.due_at(progress.step)
-            if decision.snapshot:
+            # No snapshot of the last step: a generation that resumed there would end without a checkpoint.
+            if self.snapshots.due(agreed) and not last:
                 self.snapshot(progress, loss=outcome.loss, saving=saving)
             if saving:
                 self.save(progress, agreed, loss=outcome.loss, last=last)
             if agreed.news:
                 self.hot.take_over(progress.step)
-            if decision.leave:
+            if agreed.stop and not self.finished(progress):
                 return ExitCode.SAVED
             if not last:  # the final save and evaluation are no cost of a step
                 stopwatch.stepped()
@@ -215,7 +211,7 @@ class TrainingLoop:
             routers=self.routers,
             indexers=self.indexers,
             ahead_weight=self.config.model.mtp_loss_weight,
-            before_update=self._session.before_update,
+            before_update=self.snapshots.before_update,
             verify=partial(self.cross_check.run_if_due, step + 1, self.control.plan.micro_steps),
         )
         return take_step(self.engine, window, self.ranks, instruments, step=step, wishes=wishes)
