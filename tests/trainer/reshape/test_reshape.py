@@ -265,13 +265,14 @@ def test_killed_while_another_shape_is_loaded(bench):
     assert [line["positions"] for line in run.merged().values()] == [[8 * n, 8 * n + 8] for n in range(4)]
 
 
-def test_files_that_do_not_hold_what_they_should_are_never_loaded(bench):
+@pytest.mark.parametrize("rank", [0, 1])  # all ranks open the file of rank 0
+def test_files_that_do_not_hold_what_they_should_are_never_loaded(bench, rank):
     """Beyond checksums: files that are whole but not of this checkpoint, on every rank the same end."""
     run = bench(run={"steps": 2}, deepspeed={"zero_stage": 2})
     run.train()
     other = bench("other", run={"steps": 2}, world_size=1, model={"hidden_size": 16})
     other.train()
-    [ours] = newest(run).glob("*zero_pp_rank_0*")
+    [ours] = newest(run).glob(f"*zero_pp_rank_{rank}*")
     [strange] = newest(other).glob("*zero_pp_rank_0*")
     ours.write_bytes(strange.read_bytes())
     forge(newest(run))

@@ -83,6 +83,8 @@ def carry_into(
             f"{before.directory.name} is of another model than [model] describes: {change.sentence()}. Put [model] "
             'back, or load what fits with [checkpoint] model_change = "allow"'
         )
+    with torch.no_grad():
+        settle(engine)  # a collective, so only once no rank has failed
     return change
 
 
@@ -114,7 +116,7 @@ def carry_over(stored: Stored, change: Change, engine: Any, moved: Callable[[], 
     What is not kept stays as the model was built, its optimizer state zero; zero is also the state of what AdamW updated
     and Muon does now, or the other way. The optimizer counts updates for each of
     its tensors, which holds many parameters: a new one beside old ones has the old ones' count. `moved` is called
-    for each parameter. All ranks must call it.
+    for each parameter. `settle` must follow.
 
     Raises:
         ReadError: the files do not hold what the shapes promise.
@@ -124,7 +126,6 @@ def carry_over(stored: Stored, change: Change, engine: Any, moved: Callable[[], 
         for name, buffer in kept_buffers(engine.module).items():
             if kept := change.kept(name, tuple(buffer.shape)):
                 buffer.view(-1)[:kept].copy_(stored.buffers[name].view(-1)[:kept])
-        settle(engine)
     for counter in _COUNTERS:
         setattr(engine, counter, stored.model_states[counter])
     scaler = stored.scaler()
