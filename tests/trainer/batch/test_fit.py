@@ -39,9 +39,14 @@ def test_an_answer_is_kept_for_one_model_and_device(tmp_path, monkeypatch):
         only=frozenset({"model", "batch"}),
     )
     same = parse({}), parse({"batch": {"global_batch_size": 32}})
-    other = parse({"model": {"layers": 7}}), parse({"batch": {"sequence_length": 64}})
+    changes = {
+        "model": {"layers": 7},
+        "batch": {"sequence_length": 64},
+        "data": {"path": str(tmp_path / "other")},
+    }
+    other = [parse({section: values}) for section, values in changes.items()]
     assert cache_file(same[0]) == cache_file(same[1])
-    assert len({cache_file(config) for config in (same[0], *other)}) == 3
+    assert len({cache_file(config) for config in (same[0], *other)}) == 4
     fits, not_there = (
         Trial(micro_batch=2, fits=True, peak=100, limit=500),
         Trial(micro_batch=4, fits=False, limit=500),

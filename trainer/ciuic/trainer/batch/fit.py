@@ -18,6 +18,7 @@ import xxhash
 
 from ciuic import config as configuration
 from ciuic.config import RunConfig
+from ciuic.config.models.size import vocabulary_size
 from ciuic.messages import Message
 from ciuic.system import files
 from ciuic.system.installation import module_command
@@ -171,12 +172,13 @@ def global_share(config: RunConfig) -> int:
 
 
 def cache_file(config: RunConfig) -> Path:
-    """Where the answer for this model, device and software is kept. How much memory is free changes all the time."""
+    """Where the answer for this model, data, device and software is kept. How much memory is free changes all the time."""
     facts = {
         "config": {
             name: getattr(config, name).model_dump(mode="json")
             for name in ("model", "precision", "memory", "deepspeed", "optimizer", "numerics")
         },
+        "data": [vocabulary_size(config), *(str(source.path) for source in config.data.sources)],
         "length": config.batch.sequence_length,
         "ranks": config.job.ranks_per_node,
         "nodes": config.job.nodes,
