@@ -20,7 +20,7 @@ from ciuic.trainer.modeling.moe_balance import Load, Routers
 from ciuic.trainer.modeling.mtp import AheadDeepseekV3, take_ahead_loss
 from ciuic.trainer.modeling.sparse_indexer import Indexers
 from ciuic.trainer.modeling.varlen import segment_arguments
-from ciuic.trainer.optim.grad_clip import UpdateMonitor, drop_gradient, forget_gradient
+from ciuic.trainer.optim.grad_clip import UpdateMonitor, drop_gradient
 from ciuic.trainer.optim.step_guard import Fault, FaultKind, where
 from ciuic.trainer.profiling.summary import PART
 from ciuic.trainer.runtime.distributed import Ranks
@@ -289,7 +289,6 @@ def _update(engine: Any, watch: UpdateMonitor) -> Fault | None:
         raise NumericsError("the gradient is not finite even with the smallest loss scale") from error
     if engine.was_step_applied():
         return None
-    forget_gradient(engine)
     if watch.spike:
         text = f"the gradient norm {watch.spike:.3g} is a spike, above {watch.limit():.3g}"
         return Fault(kind=FaultKind.SPIKE, text=text)

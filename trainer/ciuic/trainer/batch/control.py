@@ -148,10 +148,6 @@ class BatchControl:
                 "batch: an earlier start was out of memory with micro-batch %d: now %s", too_large, self.plan
             )
 
-    def close(self) -> None:
-        """End the measuring."""
-        self._gauge.close()
-
     def _at_this_size(self, full: State) -> State:
         if not self._reduced:
             return full

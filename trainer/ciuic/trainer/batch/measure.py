@@ -26,9 +26,6 @@ class Gauge:
         """(busy, memory) of the step that took `seconds`, of which this rank computed `worked_s`."""
         return Figures()
 
-    def close(self) -> None:
-        """Nothing is read any more."""
-
 
 def gauge_of(wanted: Batch, page: ProgressRecord, device: torch.device, *, leads: bool) -> Gauge:
     """The gauge that [batch] source names. Of a Prometheus server only the leader asks, for all."""
@@ -91,7 +88,6 @@ class Prometheus(Gauge):
         self._newest: Figures = Figures()
         self._seen_at = 0.0
         self._told = ""
-        self._ended = threading.Event()
         threading.Thread(target=self._ask_on, name="prometheus", daemon=True).start()
 
     def read(self, *, worked_s: float, seconds: float) -> Figures:  # noqa: ARG002 - the protocol
@@ -99,12 +95,8 @@ class Prometheus(Gauge):
         found, self._newest = self._newest, Figures()
         return found
 
-    def close(self) -> None:
-        """Ask no more."""
-        self._ended.set()
-
     def _ask_on(self) -> None:
-        while not self._ended.is_set():
+        while True:
             try:
                 self._ask()
                 self._told = ""
@@ -114,7 +106,7 @@ class Prometheus(Gauge):
                         "batch: %s does not answer as Prometheus: %s; nothing is changed", self._url, error
                     )
                 self._told = "said"
-            self._ended.wait(_QUERY_S)
+            time.sleep(_QUERY_S)
 
     def _ask(self) -> None:
         busy, memory = (self._series(query) for query in self._queries)

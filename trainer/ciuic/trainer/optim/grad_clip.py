@@ -124,17 +124,6 @@ def _infinite(norm: Any) -> torch.Tensor:
     return torch.full_like(torch.as_tensor(norm, dtype=torch.float32), math.inf)
 
 
-def forget_gradient(engine: Any) -> None:
-    """After a dropped step: DeepSpeed 0.19 keeps the gradient of ZeRO 1 and 2 when the update runs on the host.
-
-    The next step would add to it, and never be finite again.
-    """
-    zero = engine.optimizer
-    if getattr(zero, "cpu_offload", False) and isinstance(getattr(zero, "averaged_gradients", None), dict):
-        for group in zero.averaged_gradients:
-            zero.averaged_gradients[group] = None
-
-
 def drop_gradient(engine: Any) -> None:
     """Forget what has been accumulated since the last update, as if the step had not begun (ZeRO 0 and 1).
 
