@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from ciuic.formats.layout import RunDir
+from ciuic.slurm.sbatch.options import values
+from ciuic.slurm.sbatch.request import Attempt, command_options
 from ciuic.slurm.sbatch.shell import DETECT_GRACE, exit_trap
 from ciuic.slurm.submission.request import build_request
 from ciuic.slurm.submission.submit import render_dry_run
@@ -138,3 +140,15 @@ def test_sbatch_gets_only_the_variables_of_the_job():
     shell = dict.fromkeys(["PATH", "HF_TOKEN", "ROBOT", "OMP_NUM_THREADS"], "x")
     request = build_request(RunDir(path=Path("/r/deep-1")), slurm_config(), 1)
     assert set(request.environment(shell)) == {"PATH", "HF_TOKEN"}
+
+
+@pytest.mark.parametrize("once", [False, True])
+def test_sbatch_options_for_nodes_are_combined_with_the_exclusions(once):
+    config = slurm_config(nodes=2, sbatch={"exclude": "m[1-2]", "nodelist": "n[8-9]"})
+    if once:
+        attempt = Attempt(tag="", exclude=["n9"])
+        asked = values(command_options(config.job, attempt, name="", output="", directory="", export=""))
+    else:
+        asked = build_request(RunDir(path=Path("/r/deep-1")), config, 2, ["n9"]).slurm()
+        asked |= asked["additional_parameters"]
+    assert (asked["exclude"], asked["nodelist"]) == ("n3,n7,m1,m2,n9", "n8")

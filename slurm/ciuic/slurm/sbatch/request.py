@@ -49,11 +49,11 @@ def script_options(submission: Submission, job: Job, attempt: Attempt) -> list[O
         options = [item for item in options if item.name not in {*_UNTIL_STARTED, "open-mode"}]
         options += [Option("open-mode", "append")]
         options += [Option("dependency", "singleton")] * ("singleton" in given.get("dependency", ""))
-    exclude = [*hostlist.expand(given.get("exclude", "")), *job.exclude, *attempt.exclude]
+    exclude = [*hostlist.expand(given.get("exclude", "")), *job.excluded, *attempt.exclude]
     warning = parse_signal(given.get("signal", ""))
     reservation = "R" if warning and warning.overlaps_reservation else ""
     return [
-        *_without_nodes(options, [*job.exclude, *attempt.exclude]),
+        *_without_nodes(options, [*job.excluded, *attempt.exclude]),
         Option("chdir", job.workdir),
         Option("comment", f"{given.get('comment', '')} {attempt.tag}".lstrip()),
         *_supervised(job, exclude, reservation),
@@ -64,18 +64,18 @@ def command_options(
     job: Job, attempt: Attempt, *, name: str, output: str, directory: str, export: str
 ) -> list[Option]:
     """The options for a command that has no script."""
+    exclude = [*job.excluded, *attempt.exclude]
     requested = (item for key in SETTINGS for item in _setting(job, key))
     return [
         Option("job-name", name),
-        *requested,
-        *_further(job),
+        *_without_nodes([*requested, *_further(job)], exclude),
         Option("output", output),
         Option("open-mode", "append"),
         Option("chdir", directory),
         Option("export", export),
         Option("dependency", "singleton"),
         Option("comment", attempt.tag),
-        *_supervised(job, [*job.exclude, *attempt.exclude]),
+        *_supervised(job, exclude),
     ]
 
 
@@ -111,7 +111,9 @@ def _setting(job: Job, key: str, tasks: int = 0) -> Iterator[Option]:
 
 
 def _further(job: Job) -> list[Option]:
-    return [Option(key.replace("_", "-"), value or None) for key, value in job.sbatch.items()]
+    return [
+        Option(key.replace("_", "-"), value or None) for key, value in job.sbatch.items() if key != "exclude"
+    ]
 
 
 def _with_settings(options: list[Option], submission: Submission, job: Job) -> list[Option]:

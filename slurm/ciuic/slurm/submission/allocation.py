@@ -105,7 +105,7 @@ def obstacle(allocation: Allocation | None, job: Job, exclude: Sequence[str] = (
         return Message("allocation.ended", job=job.allocation)
     if (seconds := _until_save_s(allocation, job)) is not None and seconds < _START_S:
         return Message("allocation.ending", job=job.allocation, seconds=allocation.left_s)
-    if len(nodes := _usable(allocation, [*job.exclude, *exclude])) < job.nodes:
+    if len(nodes := _usable(allocation, [*job.excluded, *exclude])) < job.nodes:
         return Message("allocation.too_small", job=job.allocation, usable=len(nodes), wanted=job.nodes)
     return ""
 
@@ -198,7 +198,7 @@ def start_step(
             if steps := _steps.steps_of(run, attempt, squeue.ask):
                 return {"job_id": steps[0].step_id}
     if not over:
-        return {"error": Message("submit.timeout", seconds=config.supervisor.submit_timeout_s)}
+        raise subprocess.TimeoutExpired(command, config.supervisor.submit_timeout_s)  # it may still start
     if run.attempt(attempt).claim.exists():
         return {"job_id": _steps.unknown_id(allocation.job_id)}
     return {"error": log.read_text(errors="replace")[-1000:].strip() or Message("submit.no_output")}

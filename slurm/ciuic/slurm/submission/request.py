@@ -12,6 +12,7 @@ from ciuic.formats.layout import RunDir
 from ciuic.replicas.bucket import CREDENTIALS
 from ciuic.slurm.sbatch.shell import DETECT_GRACE, exit_trap
 from ciuic.slurm.submission.container import NOT_INSIDE, python, setup_lines, srun_options
+from ciuic.system import hostlist
 
 # sbatch runs with only these variables and --export=ALL. A list in --export would make slurmd run the user's login
 # profile and add its variables; where that fails, the job is cancelled and the node drained.
@@ -125,6 +126,10 @@ class Request:
     def _additional(self) -> dict[str, Any]:
         # True becomes a bare flag. The config refuses the keys that stand here.
         extra = {key.replace("_", "-"): value or True for key, value in self.job.sbatch.items()}
+        extra.pop("exclude", None)  # it would replace `self.exclude`, which has these nodes too
+        required = hostlist.expand(str(extra.pop("nodelist", "")))
+        if kept := [node for node in required if node not in self.exclude]:  # Slurm refuses a node in both
+            extra["nodelist"] = ",".join(kept)
         if self.spares:  # a range of nodes has no fixed number of tasks
             names = {"gpus-per-task": "gpus-per-node"}
             fixed = {"ntasks", "tasks-per-node"}
@@ -162,7 +167,7 @@ def build_request(run: RunDir, config: RunConfig, attempt: int, exclude: Sequenc
         agents=job.nodes + job.spare_nodes,
         spares=job.spare_nodes,
         job=job,
-        exclude=tuple(dict.fromkeys([*job.exclude, *exclude])),
+        exclude=tuple(dict.fromkeys([*job.excluded, *exclude])),
         # The submitter has only what the run inherits.
         export=("ALL",) if job.inherit_environment else exported,
         container=tuple(srun_options(config, run)),

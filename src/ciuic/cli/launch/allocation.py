@@ -50,7 +50,7 @@ def placed_in(config: RunConfig, allocation: Allocation | None) -> RunConfig:
     job = job.model_copy(update=update)
     if why := obstacle(allocation, job):
         raise ConfigError("--follow", [Problem(where=SETTING, what=why)])
-    nodes = _usable(allocation, job.exclude)[: job.nodes + job.spare_nodes]
+    nodes = _usable(allocation, job.excluded)[: job.nodes + job.spare_nodes]
     echo(Message("allocation.used", job=allocation.job_id, nodes=",".join(nodes)), err=True)
     return config.model_copy(update={"job": job})
 

@@ -10,6 +10,7 @@ from ciuic.config.executors import executor_of
 from ciuic.config.sections.base import Section
 from ciuic.config.sections.scope import CUSTOM, NOT_SBATCH, TRAINER
 from ciuic.messages import Message
+from ciuic.system import hostlist
 from ciuic.system.errors import located
 
 # What Slurm takes as a name. No blanks, quotes or shell characters: refused here, not repaired later.
@@ -137,6 +138,11 @@ class Job(Section):
         values = self.environment.values() if self.expand_variables else ()
         names = (name for value in values for name in variables.referenced(value))
         return [*self.export, *(name for name in names if not variables.node_specific(name))]
+
+    @property
+    def excluded(self) -> list[str]:
+        """The nodes of `exclude`, and those of sbatch's option of that name."""
+        return [*self.exclude, *hostlist.expand(self.sbatch.get("exclude", ""))]
 
     @property
     def launch_mode(self) -> Literal["rank", "node", "once"]:
