@@ -42,11 +42,13 @@ while True:
         Path("partial").write_text(str(step))
         Path("partial").replace(checkpoint)
     if page is not None:
+        Path(f"reached-{step}").touch()
         page.mark(step=step, phase=ciuic_progress.Phase.FORWARD)
     if stop is not None and stop.requested:
         Path(f"saved-{rank}").touch()
         sys.exit(75)
-    if Path("finish").exists():
+    # The ranks do not wait for each other. An exit before a step that one of them has reached would be a failure.
+    if Path("finish").exists() and not Path(f"reached-{step + 1}").exists():
         if rank == 0:  # or an exit before the logged total would be continued
             print("early stopping", flush=True)
         break

@@ -74,7 +74,7 @@ def rates(folder):
 def test_a_trainer_loses_no_step(harness, words, step):
     run, command = kill(harness, words, step, MEMORY)
     control = harness.control(*command)
-    assert events(harness.project) == events(control)
+    assert events(harness.project) == events(control), run.describe()
     assert findings(run) == ({step}, set())
     if "fsdp-sharded" not in words:
         assert same_tensors(*(weights(it / "out/checkpoint-24") for it in (harness.project, control)))
