@@ -115,6 +115,22 @@ def test_resuming_gives_a_new_budget_and_lets_alerts_speak_again() -> None:
     assert (again.failures, again.open_keys, again.state) == ((), frozenset(), RunState.PENDING)
 
 
+STORED_KINDS = """
+alert-delivered alert-failed alert-queued alert-tried alerts-acknowledged alerts-silenced attempt-ended
+attempt-intended attempt-submitted batch-changed bounds-set cancel-intended checkpoint-seen code-changed
+cold-restart evidence-kept finding flush-failed flush-ordered generation-intended generation-resumed
+generation-went hot-set job-suspended judged node-left-out notice-over noticed profile-asked profile-kept
+queue-answered queue-silent recovered request-done request-taken resume-checked resume-method-found
+run-created run-moved save-failed settings-changed state-changed submit-failed supervisor-started
+suspension-ended warned
+"""
+
+
+def test_the_words_of_the_kinds_are_those_of_stored_journals() -> None:
+    """They follow from the class names. Add a new kind's word here; never change or remove one."""
+    assert sorted(KINDS) == STORED_KINDS.split()
+
+
 def test_every_kind_survives_the_round_trip_and_folds() -> None:
     """A new kind of event cannot be forgotten in the codec."""
     samples = {

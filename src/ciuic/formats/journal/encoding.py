@@ -6,68 +6,26 @@ stopped, overtaken and woke up (design rule 4).
 """
 
 import json
+import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, asdict, fields
 from typing import Any, get_args, get_origin
 
+from ciuic.formats.journal import checks, warnings
 from ciuic.formats.journal import events as ev
-from ciuic.formats.journal.checks import ResumeChecked
-from ciuic.formats.journal.events import ColdRestart, Finding
-from ciuic.formats.journal.warnings import Warned
 from ciuic.messages import restore_codes, with_codes
 from ciuic.system.masking import sanitize_json
 
 VERSION = 1
 _YEAR_9999 = 253_370_764_800  # later times cannot be displayed
 
+# A kind's word is its class name in kebab case, so the names are part of the stored format.
 KINDS: Mapping[str, type[ev.Body]] = {
-    "run-created": ev.RunCreated,
-    "run-moved": ev.RunMoved,
-    "code-changed": ev.CodeChanged,
-    "supervisor-started": ev.SupervisorStarted,
-    "queue-silent": ev.QueueSilent,
-    "queue-answered": ev.QueueAnswered,
-    "attempt-intended": ev.AttemptIntended,
-    "attempt-submitted": ev.AttemptSubmitted,
-    "submit-failed": ev.SubmitFailed,
-    "job-suspended": ev.JobSuspended,
-    "suspension-ended": ev.SuspensionEnded,
-    "cancel-intended": ev.CancelIntended,
-    "attempt-ended": ev.AttemptEnded,
-    "generation-intended": ev.GenerationIntended,
-    "generation-went": ev.GenerationWent,
-    "cold-restart": ColdRestart,
-    "generation-resumed": ev.GenerationResumed,
-    "resume-checked": ResumeChecked,
-    "flush-ordered": ev.FlushOrdered,
-    "flush-failed": ev.FlushFailed,
-    "judged": ev.Judged,
-    "evidence-kept": ev.EvidenceKept,
-    "noticed": ev.Noticed,
-    "notice-over": ev.NoticeOver,
-    "recovered": ev.Recovered,
-    "checkpoint-seen": ev.CheckpointSeen,
-    "resume-method-found": ev.ResumeMethodFound,
-    "save-failed": ev.SaveFailed,
-    "node-left-out": ev.NodeLeftOut,
-    "finding": Finding,
-    "warned": Warned,
-    "batch-changed": ev.BatchChanged,
-    "state-changed": ev.StateChanged,
-    "bounds-set": ev.BoundsSet,
-    "settings-changed": ev.SettingsChanged,
-    "request-taken": ev.RequestTaken,
-    "request-done": ev.RequestDone,
-    "hot-set": ev.HotSet,
-    "profile-asked": ev.ProfileAsked,
-    "profile-kept": ev.ProfileKept,
-    "alert-queued": ev.AlertQueued,
-    "alert-tried": ev.AlertTried,
-    "alert-delivered": ev.AlertDelivered,
-    "alert-failed": ev.AlertFailed,
-    "alerts-acknowledged": ev.AlertsAcknowledged,
-    "alerts-silenced": ev.AlertsSilenced,
+    re.sub(r"\B(?=[A-Z])", "-", kind.__name__).lower(): kind
+    for module in (ev, checks, warnings)
+    for kind in vars(module).values()
+    if isinstance(kind, type) and issubclass(kind, ev.Body) and kind is not ev.Body
 }
 # Fields that can quote a program. They are sanitized when read too: release 0.1.0 stored them as they came.
 _QUOTING = frozenset(
