@@ -1,6 +1,7 @@
 """What somebody has set, what the nodes agree on, and the small parts of the choice."""
 
 import ipaddress
+import socket
 from contextlib import closing
 from dataclasses import replace
 
@@ -326,6 +327,14 @@ def test_a_probe_over_the_loopback_counts_what_arrived():
     gone = throughput("127.0.0.1", "127.0.0.1", sink.ports["127.0.0.1"], size=1 << 20)
     assert gone.bits_per_s == 0
     assert "refused" in gone.problem
+
+
+def test_a_silent_peer_delays_no_probe_and_is_dropped_with_the_sink():
+    with closing(Sink(["127.0.0.1"])) as sink:
+        silent = socket.create_connection(("127.0.0.1", sink.ports["127.0.0.1"]), timeout=60)
+        assert not throughput("127.0.0.1", "127.0.0.1", sink.ports["127.0.0.1"], size=1 << 20).problem
+    with silent:
+        assert silent.recv(8) == b""
 
 
 def test_only_a_clearly_faster_link_replaces_the_one_that_stands():
