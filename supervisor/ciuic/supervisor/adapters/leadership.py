@@ -180,9 +180,7 @@ def take(
     command: str = "",
     patience_s: float = 0.0,
     say: Callable[[str], None] = lambda _: None,
-    clock: Callable[[], float] = time.time,
     wait: Callable[[float], object] = time.sleep,
-    still_s: float = STILL_S,
 ) -> Leadership:
     """Become the supervisor of this root and user; for the time of one command where it is named.
 
@@ -205,8 +203,8 @@ def take(
         ):
             wait(_FUSE_CACHE_S)  # until this mount shows its last writes
         if former is not None and not takeover and former.boot != boot_id():
-            _wait_until_still(root, place, former, wait, still_s)
-        return _with_next_epoch(root, place, lock, command, clock())
+            _wait_until_still(root, place, former, wait)
+        return _with_next_epoch(root, place, lock, command, time.time())
     except BaseException:
         lock.release()
         raise
@@ -234,14 +232,14 @@ def _beats_elsewhere(place: SupervisorDir, holder: Holder) -> bool:
 
 
 def _wait_until_still(
-    root: Root, place: SupervisorDir, former: Holder, wait: Callable[[float], object], still_s: float
+    root: Root, place: SupervisorDir, former: Holder, wait: Callable[[float], object]
 ) -> None:
     """The former holder was on another host (or before a boot): its flock may not reach us, its counter does.
 
     The time is counted in our own waits, never by the other host's clock. No counter: it ended cleanly.
     """
     first, waited = _counter(place), 0.0
-    while (now := _counter(place)) and waited < still_s:
+    while (now := _counter(place)) and waited < STILL_S:
         wait(_POLL_S)
         waited += _POLL_S
         if now != first:

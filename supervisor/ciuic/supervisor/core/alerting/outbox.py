@@ -81,10 +81,6 @@ class Deliver:
     maybe_duplicate: bool = False
     mentions: tuple[str, ...] = ()
 
-    @property
-    def count(self) -> int:
-        return sum(len(ids) for ids in self.parts.values())
-
 
 def addressed(alert: AlertQueued, receivers: Iterable[Receiver]) -> tuple[str, ...]:
     """Names of those whose least severity this alert reaches. The end of something counts as what it ends."""

@@ -8,7 +8,7 @@ import statistics
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Any
 
 from ciuic.formats.decoding import Real
@@ -70,7 +70,6 @@ class Pace:
     usual_s: float
     spread_s: float
     recent_s: float
-    recent_for_s: float
     since: int
     tokens: Real
 
@@ -259,7 +258,6 @@ class Curve:
             usual_s=min(self._fastest, statistics.median(before)),
             spread_s=_SIGMA * statistics.median(changes) / math.sqrt(2),
             recent_s=statistics.median(block.seconds for block in lately),
-            recent_for_s=length,
             since=lately[-1].first_step,
             tokens=self._tokens,
         )
@@ -282,11 +280,11 @@ def _numbers(rows: Sequence[Row], sigma: float, least_scale: float) -> Numbers:
         loss_usual, loss_limit = jump or (loss_usual, max(loss_limit, _well_above(loss_usual)))
     norm_usual, norm_limit = _norm_limit([row.norm for row in before if row.norm > 0], sigma)
     back = list(reversed(rows))
-    spike = _in_a_row(back, lambda row: row.loss > loss_limit or row.norm > norm_limit or row.dropped)
+    spike = list(takewhile(lambda row: row.loss > loss_limit or row.norm > norm_limit or row.dropped, back))
     while spike and spike[-1].dropped:  # a dropped step is no sign by itself
         spike.pop()
     spiking = sum(not row.dropped for row in spike)
-    broken = _in_a_row(back, lambda row: row.broken and not row.dropped)
+    broken = list(takewhile(lambda row: row.broken and not row.dropped, back))
     bad = broken or spike
     return Numbers(
         loss=math.nan if broken else _median([row.loss for row in newest]),
@@ -299,7 +297,7 @@ def _numbers(rows: Sequence[Row], sigma: float, least_scale: float) -> Numbers:
         by_norm=bool(spike) and not any(row.loss > loss_limit for row in spike),
         not_finite=len(broken),
         dropped=sum(row.dropped for row in back[:64]),
-        at_minimum=len(_in_a_row(back, lambda row: row.scale <= least_scale)),
+        at_minimum=len(list(takewhile(lambda row: row.scale <= least_scale, back))),
         last_good=bad[-1].step - 1 if bad else -1,
         start=bad[-1].start if bad else -1,
         end=bad[0].end if bad else -1,
@@ -324,16 +322,6 @@ def _jump_at_restart(rows: Sequence[Row]) -> tuple[float, float] | None:
         return None
     limit = _well_above(max(before))
     return (statistics.median(before), limit) if all(loss > limit for loss in since[1:]) else None
-
-
-def _in_a_row(back: Sequence[Row], bad: Any) -> list[Row]:
-    """The newest rows for which this holds, newest first."""
-    found: list[Row] = []
-    for row in back:
-        if not bad(row):
-            break
-        found.append(row)
-    return found
 
 
 def _limit(values: list[float], sigma: float) -> tuple[float, float]:

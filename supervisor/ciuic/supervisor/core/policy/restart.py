@@ -195,7 +195,7 @@ def _when_due(case: DecisionInput, failure: Judged, action: Submit | Prepare) ->
     mine = Neighbour(run=case.history.run, cause=failure.cause, failed_at=case.failed_at)
     held = storm.hold(mine, case.observation.neighbours, case.config.supervisor, case.now)
     if held is not None:
-        return (Wait(until=held.until, reason=held.reason),)
+        return (held,)
     return (*roll_back(case, failure), action)
 
 

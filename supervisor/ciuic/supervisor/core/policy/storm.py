@@ -6,12 +6,12 @@ their checkpoints, and ask the controller, in the same second. Pure: the other r
 
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from ciuic.config.sections.supervision import Supervisor
 from ciuic.formats.journal.history import History
 from ciuic.messages import Message
 from ciuic.states import Cause
+from ciuic.supervisor.core.model.actions import Wait
 from ciuic.supervisor.core.model.observation import Neighbour
 
 # What several runs share: the network, the storage, the nodes' daemons, the controller. A hang belongs here, because
@@ -31,14 +31,6 @@ SHARED = frozenset(
 _SPREAD_S = 5.0  # between two restarts, on average, for each place
 
 
-@dataclass(frozen=True, kw_only=True)
-class Hold:
-    """Not before `until`, and why."""
-
-    until: float
-    reason: str
-
-
 def neighbour(history: History, now: float) -> Neighbour | None:
     """What this run is to others: its newest failure, and whether its restart is under way. None: it has not failed."""
     for generation in reversed(history.generations):
@@ -52,7 +44,7 @@ def neighbour(history: History, now: float) -> Neighbour | None:
     return None
 
 
-def hold(mine: Neighbour, others: Sequence[Neighbour], policy: Supervisor, now: float) -> Hold | None:
+def hold(mine: Neighbour, others: Sequence[Neighbour], policy: Supervisor, now: float) -> Wait | None:
     """Whether this run's restart waits for its turn. None: it need not."""
     if not policy.storm_runs or mine.cause not in SHARED:
         return None
@@ -74,7 +66,7 @@ def hold(mine: Neighbour, others: Sequence[Neighbour], policy: Supervisor, now: 
         policy.backoff_max_s, _SPREAD_S * len(storm) / policy.storm_at_once
     )
     if mine.failed_at <= now < due:
-        return Hold(until=due, reason=Message("policy.storm_delay", storm=why, seconds=due - now))
+        return Wait(until=due, reason=Message("policy.storm_delay", storm=why, seconds=due - now))
     # A restart that takes longer than the window (a queue) does not keep the others waiting for ever.
     busy = sum(
         other.restarting_s is not None and other.restarting_s <= policy.storm_window_s
@@ -82,7 +74,7 @@ def hold(mine: Neighbour, others: Sequence[Neighbour], policy: Supervisor, now: 
         if other.run != mine.run
     )
     if busy >= policy.storm_at_once:
-        return Hold(until=now + policy.tick_s, reason=Message("policy.storm_busy", storm=why, count=busy))
+        return Wait(until=now + policy.tick_s, reason=Message("policy.storm_busy", storm=why, count=busy))
     return None
 
 

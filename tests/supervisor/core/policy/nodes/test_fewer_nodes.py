@@ -236,7 +236,7 @@ def test_learned_timeouts_grow_with_the_load_of_a_node():
 
 
 def curve(generation, usual_s, recent_s):
-    pace = Pace(usual_s=usual_s, spread_s=0.0, recent_s=recent_s, recent_for_s=200.0, since=5, tokens=2048.0)
+    pace = Pace(usual_s=usual_s, spread_s=0.0, recent_s=recent_s, since=5, tokens=2048.0)
     return MetricsSeen(attempt=1, generation=generation, step=10, pace=pace)
 
 
