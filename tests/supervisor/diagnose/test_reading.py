@@ -5,6 +5,8 @@ import gzip
 import io
 import lzma
 import random
+import sys
+import tarfile
 import tracemalloc
 import zipfile
 
@@ -64,6 +66,48 @@ def test_what_cannot_be_read_is_told(tmp_path):
     outcome = diagnose(names)
     assert outcome.diagnosis is None
     assert {problem.name for problem in outcome.problems} == set(names)
+
+
+def truncated_tar(text):
+    packed, member = io.BytesIO(), tarfile.TarInfo("a.log")
+    member.size = len(text)
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        archive.addfile(member, io.BytesIO(text))
+    return packed.getvalue()[: len(text) // 2]
+
+
+def damaged_zip(text, **header):
+    """The first of its two members has these values in the archive's directory."""
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w") as archive:
+        archive.writestr("a.log", text)
+        archive.writestr("b.log", OOM)
+        for name, value in header.items():
+            setattr(archive.getinfo("a.log"), name, value)
+    return packed.getvalue()
+
+
+@pytest.mark.parametrize("lines", [100, 200_000], ids=["short", "several blocks"])
+@pytest.mark.parametrize(
+    ("header", "cause"),
+    [
+        (None, "unexpected end of data"),
+        ({"CRC": 1}, "Bad CRC-32"),
+        ({"flag_bits": 1}, "is encrypted"),
+        ({"compress_type": 9}, "method is not supported"),
+        ({"compress_type": 93}, "Zstd" if sys.version_info >= (3, 14) else "method is not supported"),
+    ],
+    ids=["tar", "checksum", "encrypted", "deflate64", "zstd"],
+)
+def test_a_damaged_archive_is_named_and_the_other_logs_are_read(tmp_path, header, cause, lines):
+    text = b"step 1 loss 2\n" * lines
+    (tmp_path / "archive").write_bytes(damaged_zip(text, **header) if header else truncated_tar(text))
+    (tmp_path / "other.log").write_text("step 1 loss 2\n" if header else OOM)
+    result = _run(str(tmp_path), "--lang", "en")
+    assert result.exit_code == 0, result.exception
+    assert f"cannot read {tmp_path / 'archive'}" in result.stderr
+    assert cause in result.stderr
+    assert "CUDA out of memory" in result.stdout
 
 
 def test_standard_input():

@@ -4,6 +4,7 @@ import bz2
 import codecs
 import contextlib
 import gzip
+import importlib
 import io
 import lzma
 import sys
@@ -62,7 +63,18 @@ _COMPRESSED: dict[bytes, Callable[[IO[bytes]], Any]] = {
     b"BZh": bz2.open,
     b"\xfd7zXZ": lzma.open,
 }
-_UNPACKED = (OSError, EOFError, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile)
+UNREADABLE: tuple[type[Exception], ...] = (
+    OSError,
+    EOFError,
+    ValueError,
+    RuntimeError,  # a member of a zip file is encrypted, or compressed by an unknown method
+    zlib.error,
+    lzma.LZMAError,
+    tarfile.TarError,
+    zipfile.BadZipFile,
+)
+with contextlib.suppress(ImportError):  # zip files can hold zstd since Python 3.14
+    UNREADABLE += (importlib.import_module("compression.zstd").ZstdError,)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +105,7 @@ def sources(paths: list[str], stdin: IO[bytes] | None = None) -> Iterator[Source
                     yield Problem(name=path, why=NO_LOGS)
                 for file in files:
                     yield from _file(file)
-        except _UNPACKED as error:
+        except UNREADABLE as error:
             yield Problem(name=path, why=_why(error))
 
 
@@ -130,7 +142,7 @@ def _file(path: Path) -> Iterator[Source | Problem]:
                 yield Source(name=str(path), stream=io.BytesIO(lines))
             else:
                 yield from _opened(str(path), file)
-    except _UNPACKED as error:
+    except UNREADABLE as error:
         yield Problem(name=str(path), why=_why(error))
 
 
@@ -138,8 +150,11 @@ def _zipped(name: str, file: IO[bytes]) -> Iterator[Source | Problem]:
     with zipfile.ZipFile(file) as archive:
         for member in sorted(archive.namelist(), key=by_number):
             if not member.endswith("/"):
-                with archive.open(member) as stream:
-                    yield from _opened(f"{name}:{member}", stream)
+                try:
+                    with archive.open(member) as stream:
+                        yield from _opened(f"{name}:{member}", stream)
+                except UNREADABLE as error:
+                    yield Problem(name=f"{name}:{member}", why=_why(error))
 
 
 def _opened(name: str, raw: IO[bytes], depth: int = 0) -> Iterator[Source | Problem]:

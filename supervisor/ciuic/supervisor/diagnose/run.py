@@ -12,7 +12,7 @@ from ciuic.supervisor.diagnose.findings import FileScan
 from ciuic.supervisor.diagnose.guesses import with_guess
 from ciuic.supervisor.diagnose.live import the_gate
 from ciuic.supervisor.diagnose.ranking import judge
-from ciuic.supervisor.diagnose.read import EMPTY, Problem, blocks, sources
+from ciuic.supervisor.diagnose.read import EMPTY, UNREADABLE, Problem, blocks, sources
 from ciuic.supervisor.diagnose.scan import scan
 from ciuic.supervisor.diagnose.verdict import Diagnosis
 from ciuic.system.masking import masker, strip_escapes
@@ -45,7 +45,7 @@ def diagnose(paths: Sequence[str], stdin: IO[bytes] | None = None, *, now: float
             continue
         try:
             scans.append(scan(blocks(source.stream), source.name, len(scans), catalogue, gate, mask=mask))
-        except (OSError, EOFError, ValueError) as error:
+        except UNREADABLE as error:
             problems.append(Problem(name=source.name, why=f"{type(error).__name__}: {error}"))
     if not any(found.lines for found in scans):
         empty = tuple(Problem(name=found.name, why=EMPTY) for found in scans)
