@@ -73,13 +73,36 @@ def test_bench_pairs_on_one_machine_says_that_nothing_was_compared():
 @pytest.mark.train
 @pytest.mark.slow
 def test_a_rank_that_fails_is_told():
-    with pytest.raises(RanksError, match="rank 0 ended with 1"):
+    with pytest.raises(RanksError, match=r"rank [01] ended with 1"):
         run(
             "ciuic.trainer.measure.collectives",
             ["no-such-backend", "1", "all-reduce", "64"],
             ranks=2,
             limit_s=120,
         )
+
+
+def run_shell_ranks(monkeypatch, *scripts, limit_s=20):
+    """Each rank runs one of the scripts."""
+    commands = (["sh", "-c", script] for script in scripts)
+    monkeypatch.setattr("ciuic.cli.launch.launch_ranks.module_command", lambda *_: next(commands))
+    return run("unused", [], ranks=len(scripts), limit_s=limit_s)
+
+
+def test_a_rank_that_writes_more_than_a_pipe_holds_is_not_blocked(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    waiting = "until [ -e written ]; do sleep 0.01; done; echo result"
+    assert run_shell_ranks(monkeypatch, waiting, "seq 100000; seq 100000 >&2; touch written") == "result"
+
+
+def test_a_rank_that_dies_ends_the_ranks_that_wait_for_it(monkeypatch):
+    with pytest.raises(RanksError, match="rank 1 ended with 3: no GPU"):
+        run_shell_ranks(monkeypatch, "exec sleep 600", "echo no GPU >&2; exit 3")
+
+
+def test_ranks_that_hang_are_ended_at_the_limit(monkeypatch):
+    with pytest.raises(RanksError, match="no end within"):
+        run_shell_ranks(monkeypatch, "true", "exec sleep 600", limit_s=0.1)
 
 
 def test_what_a_task_of_srun_is(monkeypatch):

@@ -6,6 +6,7 @@ import re
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from ciuic.slurm.scheduler import squeue
 from ciuic.system.hostlist import expand
@@ -28,7 +29,7 @@ def run(module: str, arguments: Sequence[str], *, ranks: int, limit_s: float) ->
     """
     mine = as_task(os.environ)
     if mine is not None:
-        return _wait([_start(module, arguments, mine)], limit_s)[0]
+        return _wait([_start(module, arguments, mine)], limit_s)
     with contextlib.closing(socket.socket()) as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -46,7 +47,7 @@ def run(module: str, arguments: Sequence[str], *, ranks: int, limit_s: float) ->
         )
         for rank in range(ranks)
     ]
-    return _wait(children, limit_s)[0]
+    return _wait(children, limit_s)
 
 
 def as_task(environment: Mapping[str, str]) -> dict[str, str] | None:
@@ -99,19 +100,19 @@ def _start(module: str, arguments: Sequence[str], variables: Mapping[str, str]) 
     )
 
 
-def _wait(children: Sequence[subprocess.Popen[str]], limit_s: float) -> list[str]:
-    """The last line of each."""
-    try:
-        ends = [child.communicate(timeout=limit_s) for child in children]
-    except subprocess.TimeoutExpired:
-        raise RanksError(f"no end within {limit_s:.0f} s: a rank hangs, or never came") from None
-    finally:
-        for child in children:
-            if child.poll() is None:
+def _wait(children: Sequence[subprocess.Popen[str]], limit_s: float) -> str:
+    """The last line of the first child. A thread for each reads its pipes; the first failure ends all."""
+    with ThreadPoolExecutor(len(children)) as pool:
+        ends = [pool.submit(child.communicate) for child in children]
+        try:
+            for end in as_completed(ends, limit_s):
+                rank = ends.index(end)
+                if code := children[rank].returncode:
+                    last = end.result()[1].strip().rsplit("\n", 1)[-1]
+                    raise RanksError(f"rank {rank} ended with {code}: {last[:300]}")
+        except TimeoutError:
+            raise RanksError(f"no end within {limit_s:.0f} s: a rank hangs, or never came") from None
+        finally:
+            for child in children:
                 child.kill()
-                child.communicate()
-    for rank, (child, (_, said)) in enumerate(zip(children, ends, strict=True)):
-        if child.returncode:
-            last = said.strip().rsplit("\n", 1)[-1]
-            raise RanksError(f"rank {rank} ended with {child.returncode}: {last[:300]}")
-    return [out.strip().rsplit("\n", 1)[-1] for out, _ in ends]
+    return ends[0].result()[0].strip().rsplit("\n", 1)[-1]
