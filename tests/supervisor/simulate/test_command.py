@@ -164,6 +164,8 @@ def test_the_list():
         (["--lemons", "1000"], "lemons"),
         (["--set", "foo=1"], "foo"),
         (["--set", "nodes"], "key=value"),
+        (["--set", "hang_share=abc"], "hang share abc"),
+        (["--set", "hang_share=[1]"], "hang share [1]"),
         (["--set", "supervisor.max_failures=0"], "max_failures"),
         (["--trace", "missing.csv"], "missing.csv"),
         (["--checkpoint-interval", "often"], "interval"),

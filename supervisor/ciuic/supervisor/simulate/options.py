@@ -79,7 +79,7 @@ def _where(place: tuple[int | str, ...]) -> str:
     return ".".join(str(part) for part in place if isinstance(part, int) or part.isidentifier())
 
 
-def with_hangs(kinds: Mapping[Kind, float], share: float) -> dict[Kind, float]:
+def with_hangs(kinds: Mapping[Kind, float], share: object) -> dict[Kind, float]:
     """The same kinds with this share of hangs, the others in their proportions.
 
     Raises:
@@ -87,7 +87,7 @@ def with_hangs(kinds: Mapping[Kind, float], share: float) -> dict[Kind, float]:
     """
     others: dict[Kind, float] = {kind: weight for kind, weight in kinds.items() if kind is not Kind.HANG}
     total = sum(others.values())
-    if not 0 <= share <= 1 or (share < 1 and not total):
+    if not isinstance(share, int | float) or not 0 <= share <= 1 or (share < 1 and not total):
         raise ScenarioError(Message("simulate.bad_hang_share", share=share))
     scaled: dict[Kind, float] = (
         {kind: weight / total * (1 - share) for kind, weight in others.items()} if share < 1 else {}
