@@ -12,7 +12,6 @@ from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import apply, fold
 from ciuic.formats.protocol.metrics import merged
 from ciuic.messages import localize
-from ciuic.supervisor.report.build import report_facts
 from ciuic.supervisor.report.page import page as report_page
 from ciuic.supervisor.view.last_poll import RunSeen
 from ciuic.supervisor.view.run_view import build_view
@@ -22,6 +21,7 @@ from tests.matrix import cases
 from tests.ports import free_port
 from tests.supervisor.core.make import failure
 from tests.supervisor.dashboard.scenes import PATIENCE, TOKEN, bars, history_of, look_at, page_of, timed
+from tests.supervisor.report.facts import report_of
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 from tests.supervisor.runs import bare_run
@@ -191,7 +191,7 @@ def test_a_suspension_is_drawn_over_the_training(root, view, resumed) -> None:
         append(run, "job-suspended", attempt=1, since_s=0.0)
         if resumed or seconds < 10:
             append(run, "suspension-ended", after=seconds, attempt=1, suspended_s=seconds)
-    facts = report_facts(run, time.time(), time.monotonic())
+    facts = report_of(run)
     start = stored_events(run)[-2 if resumed else -1]["time"]
     assert len(facts["suspensions"]) == 2
     assert facts["suspensions"][-1] == pytest.approx(

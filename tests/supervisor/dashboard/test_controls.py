@@ -1,16 +1,15 @@
 """The page's link, pause, filter and charts in a real Chromium, while the runs go on."""
 
 import json
-import time
 
 from ciuic.formats.journal.file import JournalReader
 from ciuic.formats.journal.replay import fold
-from ciuic.supervisor.report.build import report_facts
 from ciuic.supervisor.report.page import page as report_page
 from ciuic.supervisor.view.last_poll import RunSeen
 from tests.supervisor.dashboard import scenes
 from tests.supervisor.dashboard.scenes import look_at, page_of
 from tests.supervisor.dashboard.test_browser import many, text_of, view, visit  # noqa: F401
+from tests.supervisor.report.facts import report_of
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.runs import bare_run
 
@@ -102,7 +101,7 @@ def test_gpu_charts_are_drawn_and_each_incident_has_its_own_repeated_steps(root,
         assert "0.8" in gpu.locator(".values").inner_text()
         assert repeated_widths(view) == [50, 50, 50], "100 of 2,000 steps on 1,000 units"
         view.goto("about:blank")
-    view.set_content(report_page(report_facts(run, time.time(), time.monotonic()), "en"))
+    view.set_content(report_page(report_of(run), "en"))
     assert repeated_widths(view) == [50, 50, 50]
 
 

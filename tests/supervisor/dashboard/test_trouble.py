@@ -2,7 +2,6 @@
 
 import json
 import re
-import time
 from dataclasses import replace
 
 import pytest
@@ -17,12 +16,12 @@ from ciuic.states import AgentPhase, JobState, Source
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
-from ciuic.supervisor.report.build import report_facts
 from ciuic.supervisor.report.page import page as report_page
 from ciuic.supervisor.view.last_poll import RunSeen
 from tests.supervisor.core.make import BEGUN, bare, events, failure
 from tests.supervisor.dashboard.scenes import history_of, look_at, page_of
 from tests.supervisor.dashboard.test_browser import text_of, view, visit  # noqa: F401
+from tests.supervisor.report.facts import report_of
 from tests.supervisor.runs import bare_run, config_of
 from tests.supervisor.view.stored import append, crash, stored_run
 
@@ -118,7 +117,7 @@ def test_the_last_failure_of_a_failed_run_is_the_same_in_the_dashboard_and_the_r
         view.locator("#incidents tbody tr").nth(1).wait_for()
         shown, restarts = cells(view, "#incidents tbody tr:first-child"), view.locator("rect.restart").count()
         view.goto("about:blank")
-    facts = report_facts(run, time.time(), time.monotonic())
+    facts = report_of(run)
     view.set_content(report_page(facts, "en"))
     reported = cells(view, "table:has(th:text-is('detection')):has(th:text-is('reason')) tbody tr:last-child")
     assert [shown[at] for at in (1, 3, 5, 6, 7)] == [reported[at] for at in (1, 3, 5, 6, 7)]
@@ -132,7 +131,7 @@ def test_the_report_ends_each_generation_and_its_sums_add_up(root, view):  # noq
     run = stored_run(root)
     append(run, "attempt-ended", attempt=1, job_state="ended-ok", reason="ended")
     append(run, "state-changed", state="completed", reason="ended")
-    facts = json.loads(json.dumps(report_facts(run, time.time(), time.monotonic())))
+    facts = json.loads(json.dumps(report_of(run)))
     facts["effective_time"]["queue_s"] = 50.0  # the first job's wait belongs to no fault
     view.set_content(report_page(facts, "en"))
     assert cells(view, "table:has(th:text-is('to step')) tbody tr:last-child")[4] == str(facts["step"])
@@ -156,7 +155,7 @@ def test_the_report_counts_a_failed_restart_under_its_own_cause_and_a_paused_job
     ]
     lines = (ev.Event(seq=n, time=1000.0 + at, epoch=1, body=it) for n, (at, it) in enumerate(timed, 1))
     run.journal.write_bytes(b"".join(map(encode, lines)))
-    view.set_content(report_page(report_facts(run, time.time(), time.monotonic()), "en"))
+    view.set_content(report_page(report_of(run), "en"))
     assert cells(view, "table:has(th:text-is('faults')) tbody")[1::6] == ["1", "1", "2"]
     assert view.locator(".tiles div", has_text="longest").locator("b").inner_text() == "100 s"
 
@@ -174,7 +173,7 @@ def test_the_report_shows_the_steps_that_a_generation_has_trained(root, view):  
     )
     run.journal.write_bytes(b"".join(map(encode, events(*bodies))))
     run.metrics_of(1, 1).write_text("".join(f'{{"step": {n}, "loss": {n}}}\n' for n in range(3, 25)))
-    view.set_content(report_page(report_facts(run, time.time(), time.monotonic()), "en"))
+    view.set_content(report_page(report_of(run), "en"))
     assert cells(view, "table:has(th:text-is('to step')) tbody")[4] == "90"
     assert not view.locator("path.resumed").count(), "it has never resumed"
 

@@ -2,13 +2,11 @@
 
 import json
 import shutil
-import time
 from dataclasses import replace
 
 import pytest
 
 from ciuic.messages import text
-from ciuic.supervisor.report.build import report_facts
 from ciuic.supervisor.report.curves import Curves
 from ciuic.supervisor.report.facts import report_output
 from ciuic.supervisor.report.page import page
@@ -16,6 +14,7 @@ from ciuic.supervisor.view.outputs import rendered
 from ciuic.supervisor.view.run_view import build_view
 from tests.matrix import cases
 from tests.supervisor.dashboard.scenes import bars, look_at, timed
+from tests.supervisor.report.facts import report_of
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.report.test_report import HARMFUL
 
@@ -35,7 +34,7 @@ def browser():
 @pytest.mark.parametrize("width", cases([1280, 390], default=[390]))
 def test_it_opens_without_a_network_and_draws(root, tmp_path, browser, width) -> None:
     run = long_run(root, steps=2000, faults=5, words=HARMFUL, spike_at=700)
-    facts = report_facts(run, time.time(), time.monotonic())
+    facts = report_of(run)
     place = tmp_path / "report.html"
     place.write_text(page(facts, "zh"))
     asked, trouble = [], []

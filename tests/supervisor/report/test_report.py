@@ -12,11 +12,11 @@ from ciuic.formats.journal.file import Journal, JournalReader
 from ciuic.formats.protocol.metrics import merged
 from ciuic.supervisor.core.messages.failures import sentence
 from ciuic.supervisor.core.model.status import step_of
-from ciuic.supervisor.report.build import report_facts
 from ciuic.supervisor.report.page import page
 from ciuic.supervisor.view.last_poll import RunSeen
 from ciuic.supervisor.view.load import read
 from tests.supervisor.core.make import failure
+from tests.supervisor.report.facts import report_of
 from tests.supervisor.report.long_run import long_run
 from tests.supervisor.runs import bare_run
 from tests.supervisor.schemas import check
@@ -26,7 +26,7 @@ HARMFUL = '</script><script>document.title="harmed"</script><img src=x onerror=a
 
 
 def facts_of(run) -> dict:
-    return check("report", json.loads(json.dumps(report_facts(run, time.time(), time.monotonic()))))
+    return check("report", json.loads(json.dumps(report_of(run))))
 
 
 def bodies(run, kind) -> list:
@@ -79,7 +79,7 @@ def test_lost_time_adds_up_to_the_ratio(root) -> None:
 
 def test_a_chinese_reader_gets_the_reasons_in_chinese(root) -> None:
     run = long_run(root, steps=500, faults=2)
-    told = report_facts(run, time.time(), time.monotonic(), "zh")
+    told = report_of(run, "zh")
     failures = [
         item["failure"] for attempt in told["attempts"] for item in attempt["generations"] if item["failure"]
     ]

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
+from ciuic.cli.supervision.commands.report import report
 from ciuic.cli.supervision.commands.status import status
 from ciuic.cli.supervision.follow import backoff_line
 from ciuic.cli.supervision.run_list import runs_view
@@ -78,6 +79,7 @@ def test_status_does_not_fall_back_to_an_old_state_while_a_supervisor_starts(roo
     monkeypatch.setattr(leadership, "current_holder", lambda _: holder)
     assert json.loads(printed(status, as_json=True))["state"] == "running"
     assert json.loads(printed(status, "", as_json=True))["runs"][0]["state"] == "running"
+    assert json.loads(printed(report, as_json=True))["state"] == "running"
 
 
 def test_the_signals_line_promises_no_phases():

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from ciuic.cli.options import Lang, exit_on
-from ciuic.cli.supervision.common import Json, NameOrNewest, Where, out, patience, tell_silence
+from ciuic.cli.supervision.common import Json, NameOrNewest, Where, out, patience, tell_silence, view_for
 
 
 def report(
@@ -29,12 +29,14 @@ def report(
     from ciuic.supervisor.adapters.runs import NoSuchRunError, find_newest, root_of
     from ciuic.supervisor.report.build import report_facts
     from ciuic.supervisor.report.page import page
+    from ciuic.supervisor.view.load import read
 
     with exit_on(NoSuchRunError, OSError, ValueError, command="report"):
         found = find_newest(root_of(root), run)
         words = "en" if as_json else language(lang)
-        slurm = patience()
-        facts = report_facts(found, time.time(), time.monotonic(), words, slurm)
+        slurm, now = patience(), time.time()
+        reading = read(found, now, time.monotonic(), slurm=slurm)
+        facts = report_facts(reading, view_for(reading, now), words)
         tell_silence(slurm, language(lang))
         if as_json:
             out(facts)
