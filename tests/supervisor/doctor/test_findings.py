@@ -100,6 +100,16 @@ def test_a_recipe_that_needs_no_slurm_hears_nothing_of_it(tmp_path, monkeypatch)
     assert probe_slurm(None)[-1].state is State.WARN
 
 
+def test_every_question_goes_to_the_local_cluster(tmp_path, monkeypatch) -> None:
+    for name in ("sbatch", "squeue", "scontrol", "scancel", "sinfo"):
+        (tmp_path / name).write_text('#!/bin/sh\necho "ClusterName = ${SLURM_CLUSTERS-local}"\n')
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("SLURM_CLUSTERS", "other")
+    found = {finding.id: finding for finding in probe_slurm(None)}
+    assert found["slurm.controller"].what == Message("doctor.controller_ok", cluster="local")
+
+
 def test_scontrol_is_read() -> None:
     text = "Configuration data as of 2026-01-01\nKillWait                = 30 sec\nPrologFlags  = (null)\n"
     assert parse_config(text) == {"KillWait": "30 sec", "PrologFlags": "(null)"}

@@ -37,16 +37,15 @@ class Answer:
 Ask = Callable[[Sequence[str]], Answer | None]
 
 
+def client_environment() -> dict[str, str]:
+    """This environment without the variables that change a client's output or send it to another cluster."""
+    changing = ("SQUEUE_", "SACCT_", "SCANCEL_", "SINFO_", "SLURM_CLUSTERS", "SLURM_TIME_FORMAT")
+    return {name: value for name, value in os.environ.items() if not name.startswith(changing)}
+
+
 def ask(command: Sequence[str], timeout_s: float = TIMEOUT_S) -> Answer | None:
     """Run a client of Slurm; None when it did not answer in time. It is ended then."""
-    # SQUEUE_FORMAT and its like in a user's profile would change what we parse.
-    clean = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(
-            ("SQUEUE_", "SACCT_", "SCANCEL_", "SINFO_", "SLURM_CLUSTERS", "SLURM_TIME_FORMAT")
-        )
-    }
+    clean = client_environment()
     try:
         done = subprocess.run(command, capture_output=True, timeout=timeout_s, env=clean, check=False)
     except FileNotFoundError:

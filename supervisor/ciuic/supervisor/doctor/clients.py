@@ -3,13 +3,15 @@
 import subprocess
 
 from ciuic.messages import Message
+from ciuic.slurm.scheduler.squeue import client_environment
 
 
 def ask(seconds: float, *command: str) -> tuple[str, str]:
     """(what it printed, "") or ("", the problem)."""
+    clean = client_environment()
     try:
         done = subprocess.run(
-            command, capture_output=True, text=True, errors="replace", timeout=seconds, check=False
+            command, capture_output=True, text=True, errors="replace", timeout=seconds, env=clean, check=False
         )
     except subprocess.TimeoutExpired:
         return "", Message("doctor.client_timeout", command=command[0], seconds=seconds)
