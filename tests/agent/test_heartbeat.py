@@ -23,11 +23,11 @@ def test_the_last_beat_is_repeated_for_three_minutes(tmp_path, monkeypatch):
     monkeypatch.setattr(
         heartbeat, "time", SimpleNamespace(monotonic=lambda: len(sequences), sleep=sleep, time=time.time)
     )
-    reporter.write((), {}, 0.0)
+    reporter.write(heartbeat.Report(), {}, 0.0)
     with pytest.raises(TimeoutError):
         reporter.repeat_while_blocked()
     assert sequences[:5] == [1, 1, 1, 2, 3]
     assert set(sequences[179:]) == {178}
-    reporter.write((), {}, 200.0)
+    reporter.write(heartbeat.Report(), {}, 200.0)
     assert read_beat(reporter.path).sequence == 179
     reporter._file.close()

@@ -55,35 +55,21 @@ class Reporter:
     _last: Heartbeat | None = None  # in the file
     _writing: threading.Lock = field(default_factory=threading.Lock)
 
-    def say(
-        self, *, phase: AgentPhase, generation: int, ready_for: int, address: str, port: int, done: int | None
-    ) -> None:
-        """What the agent is at now."""
-        self._take(
-            replace(
-                self.beat,
-                phase=phase,
-                generation=generation,
-                ready_for=ready_for,
-                address=address,
-                port=port,
-                done_code=done,
-            )
-        )
-
-    def signalled(self, name: str) -> None:
-        self._take(replace(self.beat, signal=name))
+    def update(self, beat: Heartbeat) -> None:
+        """Take a modified copy of `self.beat`. If it differs, a heartbeat is due at once."""
+        self.changed = self.changed or beat != self.beat
+        self.beat = beat
 
     def note(self, text: str) -> None:
         """Something that hides nowhere else; the newest few are kept."""
         self._notes = [*self._notes, clip(text, 300)][-_KEPT_NOTES:]
-        self._take(replace(self.beat, notes=tuple(self._notes)))
+        self.update(replace(self.beat, notes=tuple(self._notes)))
 
     def health(self, name: str, facts: Mapping[str, object], *, urgent: bool = True) -> None:
         """The newest figures of one part of the node. Unless `urgent`, they wait for the next heartbeat."""
         beat = replace(self.beat, health={**self.beat.health, name: dict(facts)})
         if urgent:
-            self._take(beat)
+            self.update(beat)
         self.beat = beat
 
     def gpu_faults(self, faults: tuple[GpuFault, ...]) -> None:
@@ -94,14 +80,15 @@ class Reporter:
 
     def orders_done(self, ids: Iterable[str]) -> None:
         done = tuple(dict.fromkeys([*self.beat.orders_done, *ids]))[-_KEPT_ORDERS:]
-        self._take(replace(self.beat, orders_done=done))
+        self.update(replace(self.beat, orders_done=done))
 
     def wait_s(self, now: float) -> float:
         """Seconds until the next heartbeat is due."""
         return self._written_at + (_LEAST_S if self.changed else self.period_s) - now
 
-    def send(self, report: Report, usual: Mapping[str, float], now: float) -> None:
-        """`write` with the program's whole report."""
+    def write(self, report: Report, usual: Mapping[str, float], now: float) -> None:
+        """Write the heartbeat, due or not. A failed write must not end the training: it is tried again."""
+        workers = report.workers
         self.beat = replace(
             self.beat,
             launched=report.launched,
@@ -112,10 +99,6 @@ class Reporter:
             parked=report.parked,
             training=report.training,
         )
-        self.write(report.workers, usual, now)
-
-    def write(self, workers: tuple[WorkerHeartbeat, ...], usual: Mapping[str, float], now: float) -> None:
-        """Write the heartbeat, due or not. A failed write must not end the training: it is tried again."""
         if self._milestones.generation != self.beat.generation:
             self._milestones = Milestones(generation=self.beat.generation)
         health = {name: facts for name, facts in self.beat.health.items() if name != TIMES}
@@ -155,10 +138,6 @@ class Reporter:
                 ):
                     self._last = replace(self._last, sequence=self._last.sequence + 1)
                     self._file.write(self._last)
-
-    def _take(self, beat: Heartbeat) -> None:
-        self.changed = self.changed or beat != self.beat
-        self.beat = beat
 
 
 def first_beat(node: str, attempt: int, generation: int, host: str) -> Heartbeat:

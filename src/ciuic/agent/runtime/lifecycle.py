@@ -2,7 +2,7 @@
 
 import os
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import assert_never
 
 from ciuic.agent.decide import Action, Compare, Elect, Leave, Prepare, Save, Stage, Start, Wait, done_code
@@ -217,14 +217,16 @@ class Lifecycle:
         if edits := self._program.workload.code.edited:
             names = [self._reporter.mask(name)[-120:] for name in edits[:_NAMED_EDITS]]
             heartbeat.health(EDITED, {"files": names, "count": len(edits)})
-        heartbeat.say(
+        beat = replace(
+            heartbeat.beat,
             phase=self._phase(),
             generation=number,
             ready_for=number if stage is Stage.READY and not edits else 0,
             address=self.rendezvous.link.address,
             port=self.rendezvous.port,
-            done=self.generation.done_code,
+            done_code=self.generation.done_code,
         )
+        heartbeat.update(beat)
 
     def _phase(self) -> AgentPhase:
         if self.generation.done_code is not None or self.exit_code is not None:

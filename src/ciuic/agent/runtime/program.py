@@ -197,7 +197,7 @@ class ProgramRunner:
 
     def publish(self) -> None:
         heartbeat = self._reporter.heartbeat
-        heartbeat.signalled(self.termination.signal)
+        heartbeat.update(replace(heartbeat.beat, signal=self.termination.signal))
         heartbeat.changed |= self.workload.changed
         self.workload.changed = False
         if self._signals.save:

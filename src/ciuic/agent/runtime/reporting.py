@@ -79,4 +79,4 @@ class NodeReporter:
             for item in report.workers
         )
         self._memory.observe(report, self.heartbeat.beat.generation, now)
-        self.heartbeat.send(replace(report, workers=workers), usual, now)
+        self.heartbeat.write(replace(report, workers=workers), usual, now)
