@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic.formats.journal.events import GenerationIntended, Judged
+from ciuic.formats.journal.events import AttemptEnded, GenerationIntended, Judged
 from ciuic.formats.protocol.requests import RequestKind
 from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.model import actions as do
@@ -206,7 +206,7 @@ def test_a_silent_queue_leads_to_no_cancel_and_no_submit() -> None:
     for _ in range(200):
         world.move()
         actions = world.tick()
-        assert not any(isinstance(action, do.Cancel | do.Submit | do.CloseAttempt) for action in actions)
+        assert not any(isinstance(action, do.Cancel | do.Submit | AttemptEnded) for action in actions)
     assert len(world.jobs) == jobs
     assert world.history.state is RunState.UNKNOWN
     assert any("unknown" in item.alert.key for item in world.history.outbox.values())

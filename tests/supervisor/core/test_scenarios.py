@@ -44,20 +44,20 @@ def one_line(action: do.Action) -> str:  # noqa: PLR0911, PLR0912 - one line an 
             )
         case do.Prepare():
             return f"prepare {action.attempt}.{action.generation} on {','.join(action.members)}"
-        case do.Go():
+        case ev.GenerationWent():
             return f"go {action.attempt}.{action.generation} at {action.master}:{action.port}"
         case do.TakeEvidence():
             return f"evidence {action.order}"
         case do.PassOn():
             return f"pass on {action.order or action.reason}"
-        case do.SetBounds():
+        case ev.BoundsSet():
             jumped = "".join(f" without {start}-{end}" for start, end in action.skip_windows)
             return f"bounds {action.min_step}..{action.max_step}{jumped}"
         case do.SaveAndLeave():
             return f"save {action.attempt}"
         case do.Cancel():
             return f"cancel {action.attempt}" + (" by force" if action.force else "")
-        case do.CloseAttempt():
+        case ev.AttemptEnded():
             return f"close {action.attempt} {action.job_state}"
         case do.Reconfigure():
             return "reconfigure"
@@ -146,20 +146,18 @@ class Scenario:
                     )
                 )
                 self.told(ControlPhase.PREPARE, action.generation, action.members)
-            case do.Go():
+            case ev.GenerationWent():
                 self.told(ControlPhase.GO, action.generation, action.members)
             case do.TakeEvidence() | do.PassOn():
                 self.ordered(action)
-            case do.SetBounds():
-                self.add(ev.BoundsSet(**vars(action)))
+            case ev.BoundsSet():
+                self.add(action)
             case do.SaveAndLeave():
                 self.told(ControlPhase.SAVE, self.observation.generation, self.observation.members)
             case do.Cancel():
                 self.add(ev.CancelIntended(attempt=action.attempt, reason=action.reason))
-            case do.CloseAttempt():
-                self.add(
-                    ev.AttemptEnded(attempt=action.attempt, job_state=action.job_state, reason=action.reason)
-                )
+            case ev.AttemptEnded():
+                self.add(action)
             case do.SetState():
                 self.add(ev.StateChanged(state=action.state, reason=action.reason))
             case do.Answer():

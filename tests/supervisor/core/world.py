@@ -588,19 +588,11 @@ class World:
                     )
                 )
                 self._write(action.attempt, action.generation, ControlPhase.PREPARE, action.members)
-            case do.Go():
-                self.append(
-                    ev.GenerationWent(
-                        attempt=action.attempt,
-                        generation=action.generation,
-                        members=action.members,
-                        master=action.master,
-                        port=action.port,
-                    )
-                )
+            case ev.GenerationWent():
+                self.append(action)
                 self._write(action.attempt, action.generation, ControlPhase.GO, action.members)
-            case do.SetBounds():
-                self.append(ev.BoundsSet(**vars(action)))
+            case ev.BoundsSet():
+                self.append(action)
             case do.TakeEvidence():
                 assert self.control is not None
                 order = Order(id=action.order, kind=action.kind)
@@ -644,10 +636,8 @@ class World:
                 if job and job.state.alive and job.ends_in is None:
                     job.ends_in, job.ends_as = 2, JobState.ENDED_CANCELLED
                 self._effect()
-            case do.CloseAttempt():
-                self.append(
-                    ev.AttemptEnded(attempt=action.attempt, job_state=action.job_state, reason=action.reason)
-                )
+            case ev.AttemptEnded():
+                self.append(action)
             case do.SetState():
                 self.append(ev.StateChanged(state=action.state, reason=action.reason))
             case do.Answer():

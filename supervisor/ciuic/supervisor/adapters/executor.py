@@ -14,7 +14,6 @@ from ciuic.config.executors import executor_of
 from ciuic.config.receivers import in_effect
 from ciuic.formats.checkpoints.interval import faults_before
 from ciuic.formats.journal import events as ev
-from ciuic.formats.journal.events import ColdRestart
 from ciuic.formats.journal.history import History
 from ciuic.formats.protocol.control import Control, Order, OrderKind, read_control, write_control
 from ciuic.messages import Message, code_of
@@ -36,7 +35,6 @@ from ciuic.supervisor.adapters.requests import answer, reconfigure
 from ciuic.supervisor.core.alerting.outbox import to_queue
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.actions import StartCold
 from ciuic.supervisor.core.model.precautions import PARKING, SNAPSHOTS, goes_without
 from ciuic.supervisor.core.model.snapshots import distrust, retry_steps
 from ciuic.supervisor.core.model.warm import is_warm
@@ -74,19 +72,19 @@ class ActionExecutor:
     def execute(self, action: do.Action) -> None:
         """Raises OSError if the action fails; the next iteration decides again."""
         match action:
-            case StartCold():
+            case ev.ColdRestart():
                 self._start_cold(action)
             case do.Submit():
                 self._submit(action)
             case do.Prepare():
                 self._prepare(action)
-            case do.Go():
+            case ev.GenerationWent():
                 self._go(action)
             case do.Cancel():
                 self._cancel(action)
             case do.SaveAndLeave() | do.TakeEvidence() | do.Flush() | do.PassOn():
                 self._command_agents(action)
-            case do.CloseAttempt() | do.SetBounds() | do.SetState() | do.Answer() | do.Tell():
+            case ev.AttemptEnded() | ev.BoundsSet() | do.SetState() | do.Answer() | do.Tell():
                 self._record(action)
             case do.Reconfigure():
                 self.config = reconfigure(self.journal, action.request, self.say) or self.config
@@ -120,25 +118,17 @@ class ActionExecutor:
             case do.PassOn():
                 self._forward(action, current)
 
-    def _record(self, action: do.CloseAttempt | do.SetBounds | do.SetState | do.Answer | do.Tell) -> None:
+    def _record(self, action: ev.AttemptEnded | ev.BoundsSet | do.SetState | do.Answer | do.Tell) -> None:
         match action:
-            case do.CloseAttempt():
+            case ev.AttemptEnded():
                 self._close(action)
-            case do.SetBounds():
+            case ev.BoundsSet():
                 self.say(
                     Message("daemon.skipping", reason=action.reason, windows=str(list(action.skip_windows)))
                     if action.skip_windows != self.history.skip_windows
                     else action.reason
                 )
-                self.journal.append(
-                    ev.BoundsSet(
-                        min_step=action.min_step,
-                        max_step=action.max_step,
-                        skip_windows=action.skip_windows,
-                        reason=action.reason,
-                        skip=action.skip,
-                    )
-                )
+                self.journal.append(action)
             case do.SetState():
                 self.say(because(Message("event.state", state=label("state", action.state)), action.reason))
                 if code_of(action.reason) == "request.resumed_by":  # that accepts the code as it is now
@@ -322,28 +312,17 @@ class ActionExecutor:
         )
         self._release_lost_nodes(action.attempt, action.generation - 1)
 
-    def _start_cold(self, action: StartCold) -> None:
+    def _start_cold(self, action: ev.ColdRestart) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or not known.cold:
-            self.journal.append(
-                ColdRestart(attempt=action.attempt, generation=action.generation, reason=action.reason)
-            )
+            self.journal.append(action)
         if (current := read_control(self.journal.run)) is not None:
             self._write_control(current)
 
-    def _go(self, action: do.Go) -> None:
+    def _go(self, action: ev.GenerationWent) -> None:
         known = self.history.generation(action.attempt, action.generation)
         if known is None or known.went_at is None:
-            self.journal.append(
-                ev.GenerationWent(
-                    attempt=action.attempt,
-                    generation=action.generation,
-                    members=action.members,
-                    master=action.master,
-                    port=action.port,
-                    warm=action.warm,
-                )
-            )
+            self.journal.append(action)
         self._write_control(
             Control(
                 attempt=action.attempt,
@@ -407,12 +386,10 @@ class ActionExecutor:
             self.say(Message("daemon.cancel_unconfirmed", attempt=action.attempt))
         self._unheard = None if heard else action
 
-    def _close(self, action: do.CloseAttempt) -> None:
+    def _close(self, action: ev.AttemptEnded) -> None:
         attempt = self.history.attempt(action.attempt)
         if attempt is not None and attempt.ended is None:
-            self.journal.append(
-                ev.AttemptEnded(attempt=action.attempt, job_state=action.job_state, reason=action.reason)
-            )
+            self.journal.append(action)
 
     def _write_control(self, control: Control, *orders: Order) -> None:
         """Replace control.json, with the resume bounds of the history and what was set while running."""

@@ -9,7 +9,7 @@ from ciuic.formats.journal.replay import apply
 from ciuic.messages import Message
 from ciuic.states import RunState
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model.actions import Action, Cancel, CloseAttempt, Prepare, SetState, Submit, Tell
+from ciuic.supervisor.core.model.actions import Action, Cancel, Prepare, SetState, Submit, Tell
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.serialization import verdict_event
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -110,11 +110,8 @@ class SimulatedSupervisor:
                 self.append(ev.AlertDelivered(id=action.alert.id), now)
             case SetState():
                 self.append(ev.StateChanged(state=action.state, reason=action.reason), now)
-            case CloseAttempt():
-                self.append(
-                    ev.AttemptEnded(attempt=action.attempt, job_state=action.job_state, reason=action.reason),
-                    now,
-                )
+            case ev.AttemptEnded():
+                self.append(action, now)
             case _:
                 pass
 

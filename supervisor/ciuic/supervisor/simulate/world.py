@@ -7,14 +7,13 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import assert_never
 
-from ciuic.formats.journal.events import FlushOrdered
+from ciuic.formats.journal import events as ev
 from ciuic.formats.protocol.integrity import CHECK_SHARE
 from ciuic.formats.snapshots.records import Tier
 from ciuic.messages import code_of
 from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.detect.stall import stalled_before
 from ciuic.supervisor.core.model import actions as do
-from ciuic.supervisor.core.model.actions import StartCold
 from ciuic.supervisor.core.model.observation import NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.snapshots import distrust
 from ciuic.supervisor.core.model.verdict import Verdict
@@ -309,18 +308,18 @@ class SimulatedCluster:
                 self._flush(action)
             case do.TakeEvidence():
                 pass  # the wait that comes with it is the time that it takes
-            case do.SetState() | do.Tell() | do.CloseAttempt():
+            case do.SetState() | do.Tell() | ev.AttemptEnded():
                 self.counts.gave_up += isinstance(action, do.SetState) and action.state is RunState.FAILED
                 self.pilot.record(action, self.now)
             case do.PassOn():  # a profile of a slow run: nobody here has time to lose by it
                 pass
             case (
-                do.Go()
-                | StartCold()
+                ev.GenerationWent()
+                | ev.ColdRestart()
                 | do.DropSpares()
                 | do.SaveAndLeave()
                 | do.Answer()
-                | do.SetBounds()
+                | ev.BoundsSet()
                 | do.Reconfigure()
             ):
                 raise AssertionError(f"nobody asked for {action}")
@@ -341,7 +340,7 @@ class SimulatedCluster:
         snapshot = self.memory.unsaved(self._alive)
         assert snapshot is not None
         self.counts.flushes += 1
-        self.pilot.append(FlushOrdered(attempt=action.attempt), self.now)
+        self.pilot.append(ev.FlushOrdered(attempt=action.attempt), self.now)
         messages_s = self.config.monitor.beat_s + self.config.supervisor.tick_s
         self._spend(Loss.FLUSH, self.memory.costs.flush_s + messages_s)
         self.memory.saved(snapshot.work_s)

@@ -20,7 +20,7 @@ from tests.supervisor.core.make import BEGUN, failure
 from tests.supervisor.runs import bare_run
 
 PREPARE = do.Prepare(attempt=1, generation=2, members=("n0",), reason="")
-GO = do.Go(attempt=1, generation=2, members=("n0",), master="n0", port=4000)
+GO = ev.GenerationWent(attempt=1, generation=2, members=("n0",), master="n0", port=4000)
 
 
 @contextmanager

@@ -102,7 +102,7 @@ def test_a_dead_node_costs_no_waiting_for_the_end_of_its_job(held, dead, goes_on
     submits = [item for item in actions if isinstance(item, do.Submit)]
     assert bool(submits) is goes_on
     if goes_on:
-        assert any(isinstance(item, do.CloseAttempt) for item in actions)
+        assert any(isinstance(item, ev.AttemptEnded) for item in actions)
         assert submits[0].exclude == ("n1",)
 
 

@@ -97,7 +97,7 @@ def test_a_new_number_is_past_every_used_one_and_a_retried_submission_keeps_its_
 
 def test_an_attempt_with_a_forgotten_successor_is_over() -> None:
     later = seen(attempt=2, control=control(attempt=2), used=2)
-    assert only(act(history(), later), do.CloseAttempt).attempt == 1
+    assert only(act(history(), later), ev.AttemptEnded).attempt == 1
 
 
 def test_a_lost_journal_is_no_ground_for_an_attempt() -> None:
@@ -378,7 +378,7 @@ def test_before_a_cancel_the_queue_is_asked_again() -> None:
     at = past.newest.newest.failed_at
     assert names(act(past, stale, config, at + 2)) == ["Tell", "SetState", "Wait"]
     over = seen(job=QueueReading(state=JobState.ENDED_CANCELLED, job_id="77"))
-    assert names(act(past, over, config, at + 5)) == ["Tell", "SetState", "CloseAttempt"]
+    assert names(act(past, over, config, at + 5)) == ["Tell", "SetState", "AttemptEnded"]
     assert only(act(past, over, config, at + 5), do.SetState).state is RunState.CANCELLED
 
 
@@ -420,7 +420,7 @@ def test_a_new_attempt_comes_only_after_the_old_ones_end_is_recorded() -> None:
     item = failure(verdict="ended", cause="preempted", signature="")
     over = seen(job=QueueReading(state=JobState.ENDED_PREEMPTED, job_id="77"))
     actions = act(history(item), over)
-    assert names(actions) == ["Tell", "SetState", "CloseAttempt", "Submit"]
+    assert names(actions) == ["Tell", "SetState", "AttemptEnded", "Submit"]
     past = history(item, ev.AttemptEnded(attempt=1, job_state="ended-preempted", reason="x"))
     assert only(act(past, over), do.Submit).attempt == 2
 
@@ -470,10 +470,10 @@ def test_go_when_every_member_is_ready_with_the_first_members_port() -> None:
     past = history(
         failure(), ev.GenerationIntended(attempt=1, generation=2, members=("n1", "n0"), reason="x")
     )
-    assert only(act(past, ready(2, 2)), do.Go) == do.Go(
+    assert only(act(past, ready(2, 2)), ev.GenerationWent) == ev.GenerationWent(
         attempt=1, generation=2, members=("n1", "n0"), master="10.0.0.1", port=4001
     )
-    assert "Go" not in names(act(past, ready(2, 1)))
+    assert "GenerationWent" not in names(act(past, ready(2, 1)))
 
 
 def test_a_submission_that_failed_waits_and_keeps_its_number_and_exclusions() -> None:
@@ -495,7 +495,7 @@ def test_a_job_that_can_never_be_submitted_fails_the_run_and_resume_takes_a_new_
     assert "Invalid account" in actions[0].alert.text["zh"]
     final = ev.StateChanged(state="failed", reason="x")
     past = fold_of(events(*BEGUN[:2], bad, final))
-    assert names(act(past, empty)) == ["CloseAttempt"]
+    assert names(act(past, empty)) == ["AttemptEnded"]
     ended = ev.AttemptEnded(attempt=1, job_state="gone", reason="x")
     pending = ev.StateChanged(state="pending", reason="resumed by li")
     past = fold_of(events(*BEGUN[:2], bad, final, ended, pending))
@@ -745,7 +745,7 @@ def test_after_completion_the_agents_have_ten_minutes_to_leave() -> None:
     assert names(act(past, None, CONFIG, past.state_at + 60)) == ["Wait"]
     assert names(act(past, None, CONFIG, past.state_at + 601)) == ["Cancel"]
     over = seen(job=QueueReading(state=JobState.ENDED_OK))
-    assert names(act(past, over)) == ["CloseAttempt"]
+    assert names(act(past, over)) == ["AttemptEnded"]
 
 
 def test_a_completed_runs_job_whose_batch_script_is_lost_is_killed_without_an_alert() -> None:

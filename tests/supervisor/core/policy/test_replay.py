@@ -84,8 +84,8 @@ class Run:
         for action in self.actions:
             if isinstance(action, do.Tell):
                 self.bodies.append(action.alert)
-            elif isinstance(action, do.SetBounds):
-                self.bodies.append(ev.BoundsSet(**vars(action)))
+            elif isinstance(action, ev.BoundsSet):
+                self.bodies.append(action)
             elif isinstance(action, do.Prepare):
                 self.generation, self.members = action.generation, action.members
                 at = {"attempt": 1, "generation": self.generation}

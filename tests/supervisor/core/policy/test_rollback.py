@@ -29,8 +29,8 @@ def answered(*bodies: ev.Body, config=CONFIG, checkpoint=CHECKPOINT, generation:
 
 def test_the_newest_checkpoint_before_it_and_its_data_jumped() -> None:
     actions = answered(nan())
-    assert names(actions) == ["Tell", "SetState", "SetBounds", "Prepare"]
-    bounds = only(actions, do.SetBounds)
+    assert names(actions) == ["Tell", "SetState", "BoundsSet", "Prepare"]
+    bounds = only(actions, ev.BoundsSet)
     assert (bounds.max_step, bounds.skip_windows) == (5, ((56, 64),))
     text = only(actions, do.Tell).alert.text
     assert "样本 [56, 64)）将被跳过" in text["zh"]
@@ -40,17 +40,17 @@ def test_the_newest_checkpoint_before_it_and_its_data_jumped() -> None:
 def test_killed_between_bounds_and_restart_the_bounds_are_not_set_again() -> None:
     told = ev.BoundsSet(min_step=1, max_step=5, skip_windows=((56, 64),), reason="nan")
     actions = answered(nan(), told)
-    assert "SetBounds" not in names(actions)
+    assert "BoundsSet" not in names(actions)
     assert "Prepare" in names(actions)
 
 
 def test_without_a_checkpoint_it_starts_again_from_the_beginning() -> None:
-    assert only(answered(nan(), checkpoint=None), do.SetBounds).max_step == -1
+    assert only(answered(nan(), checkpoint=None), ev.BoundsSet).max_step == -1
 
 
 def test_a_later_window_is_added() -> None:
     told = ev.BoundsSet(min_step=1, max_step=5, skip_windows=((8, 16),), reason="nan")
-    assert only(answered(told, nan()), do.SetBounds).skip_windows == ((8, 16), (56, 64))
+    assert only(answered(told, nan()), ev.BoundsSet).skip_windows == ((8, 16), (56, 64))
 
 
 def again(times: int) -> list[ev.Body]:
@@ -73,7 +73,7 @@ def again(times: int) -> list[ev.Body]:
 def test_other_data_at_the_same_step_is_tried_before_the_model_is_blamed() -> None:
     config = small_config(numerics={"roll_back_limit": 3}, supervisor={"in_place_limit": 9, "backoff_s": 0.0})
     second = answered(*again(2), config=config, generation=2)
-    assert only(second, do.SetBounds).skip_windows == ((56, 72),)
+    assert only(second, ev.BoundsSet).skip_windows == ((56, 72),)
     third = answered(*again(3), config=config, generation=3)
     assert only(third, do.SetState).state is RunState.FAILED
 
@@ -86,7 +86,7 @@ def test_the_other_policies_end_the_run(policy: str) -> None:
     actions = answered(nan(), config=config)
     assert only(actions, do.SetState).state is RunState.FAILED
     assert policy in only(actions, do.SetState).reason
-    assert "SetBounds" not in names(actions)
+    assert "BoundsSet" not in names(actions)
 
 
 def test_a_program_that_tells_no_positions_is_restarted_as_ever() -> None:

@@ -48,10 +48,6 @@ def twice(failed):
     return story(failed, ("memory", 57, failed))
 
 
-def recorded(action):
-    return ev.BoundsSet(**vars(action))
-
-
 @pytest.mark.parametrize(
     ("changes", "batch", "named"),
     [
@@ -107,18 +103,18 @@ def test_a_skip_is_offered_and_made_automatically_only_where_it_may_help(failed,
     way = way_on(past, failed, "ciuic", "r")
     assert (words in way, bool(way), "--skip-batch" in way) == (True, bool(words), words == "--skip-batch")
     allowed = small_config(supervisor={"max_skipped_batches": 1})
-    assert ("SetBounds" in names(act(past, look(generation=2), allowed))) == (words == "--skip-batch")
-    assert "SetBounds" not in names(act(past, look(generation=2)))
+    assert ("BoundsSet" in names(act(past, look(generation=2), allowed))) == (words == "--skip-batch")
+    assert "BoundsSet" not in names(act(past, look(generation=2)))
 
 
 def test_an_automatic_skip_follows_the_retry_and_is_made_once():
     allowed = small_config(supervisor={"max_skipped_batches": 5, "backoff_s": 0.0, "max_failures": 2})
-    assert "SetBounds" not in names(act(history(SAVED, failing()), look(), allowed))
+    assert "BoundsSet" not in names(act(history(SAVED, failing()), look(), allowed))
     past = twice(failing())
-    past.append(recorded(only(act(history(*past), look(generation=2), allowed), do.SetBounds)))
+    past.append(only(act(history(*past), look(generation=2), allowed), ev.BoundsSet))
     assert "Prepare" in names(act(history(*past), look(generation=2), allowed))
     past += story(failing(), *[("memory", 57, failing())] * 3)[5:]
-    assert not {"SetBounds", "Prepare"} & {*names(act(history(*past), look(generation=4), allowed))}
+    assert not {"BoundsSet", "Prepare"} & {*names(act(history(*past), look(generation=4), allowed))}
     assert "although it was skipped" in way_on(history(*past), past[-1], "ciuic", "r")
 
 
@@ -130,9 +126,9 @@ def resume(*past):
 
 def test_a_requested_skip_is_recorded_before_the_resume_and_stays_in_the_summary():
     past = [*twice(failing(replace(BATCH, window=(8, 16)))), *STOPPED]
-    action = only(resume(*past), do.SetBounds)
+    action = only(resume(*past), ev.BoundsSet)
     assert action.skip_windows == ((8, 16),)
-    past.append(recorded(action))
+    past.append(action)
     assert names(resume(*past)) == ["SetState", "Answer"]
     past += warnings.new_events(
         JudgeInput(observation=seen(), history=history(*past), config=CONFIG, now=NOW)

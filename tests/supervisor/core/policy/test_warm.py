@@ -10,7 +10,6 @@ from ciuic.formats.protocol.warm import COLD, cold_report
 from ciuic.messages import Message, code_of
 from ciuic.states import Source, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.warm import is_warm, why_cold
 from ciuic.supervisor.core.policy.rollback import stop_or_go
 from tests.ciuic_hook.resume.test_policy import MEMBERS, config, running, saved, went
@@ -53,10 +52,10 @@ def test_no_node_starts_cold_while_another_keeps_its_launcher(first, second, all
     nodes = [bare(number, parked=offer, **ready) for number, offer in enumerate((first, second))]
     orders = control(generation=2, members=MEMBERS, warm=allowed)
     actions = act(after(intended(2)), seen(*nodes, generation=2, control=orders), CONFIG)
-    starts = [action.warm for action in actions if isinstance(action, do.Go)]
+    starts = [action.warm for action in actions if isinstance(action, ev.GenerationWent)]
     whole = allowed and {first, second} in ({(1, 2)}, {(0, 0), (2, 2)})
     assert starts == ([True] if whole else [] if first or second else [False])
-    assert any(isinstance(action, do.StartCold) for action in actions) is not whole
+    assert any(isinstance(action, ev.ColdRestart) for action in actions) is not whole
 
 
 def test_the_reason_of_the_node_that_refuses_is_recorded_and_ends_the_offer():
@@ -65,7 +64,7 @@ def test_the_reason_of_the_node_that_refuses_is_recorded_and_ends_the_offer():
     orders = control(generation=2, members=MEMBERS, warm=True)
     past = after(intended(2))
     actions = act(past, seen(bare(0, parked=(1, 2), **ready), refuses, generation=2, control=orders), CONFIG)
-    (cold,) = [action for action in actions if isinstance(action, do.StartCold)]
+    (cold,) = [action for action in actions if isinstance(action, ev.ColdRestart)]
     assert code_of(cold.reason) == "warm.cuda"
     assert is_warm(past, CONFIG, (1, 2))
     assert not is_warm(after(intended(2), ev.ColdRestart(**vars(cold))), CONFIG, (1, 2))

@@ -1,10 +1,19 @@
-"""What the supervisor can do. A closed union; `ActionExecutor` applies each, intent journalled first."""
+"""What the supervisor can do. A closed union; `ActionExecutor` applies each, intent journalled first.
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any
+Four members are journal events, which are appended as they are. `GenerationWent`, `ColdRestart` and `BoundsSet` then
+reach the agents through control.json.
+"""
 
-from ciuic.formats.journal.events import AlertQueued, Body
+from dataclasses import dataclass
+
+from ciuic.formats.journal.events import (
+    AlertQueued,
+    AttemptEnded,
+    Body,
+    BoundsSet,
+    ColdRestart,
+    GenerationWent,
+)
 from ciuic.formats.protocol.control import OrderKind
 from ciuic.formats.protocol.requests import Request
 from ciuic.states import RunState
@@ -33,27 +42,6 @@ class Prepare:
     evidence: str = ""
     reduced: str = ""  # as in `GenerationIntended`
     micro_batch: int = 0
-
-
-@dataclass(frozen=True, kw_only=True)
-class Go:
-    """Every member is ready: control.json says go, with the port that members[0] listens on."""
-
-    attempt: int
-    generation: int
-    members: tuple[str, ...]
-    master: str
-    port: int
-    warm: bool = False
-
-
-@dataclass(frozen=True, kw_only=True)
-class StartCold:
-    """Record why a custom script's restart is cold, and have the agents end what they kept for a warm one."""
-
-    attempt: int
-    generation: int
-    reason: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,26 +86,6 @@ class DropSpares:
 
     attempt: int
     reason: str
-
-
-@dataclass(frozen=True, kw_only=True)
-class CloseAttempt:
-    """Record that the queue is sure the job is over."""
-
-    attempt: int
-    job_state: str
-    reason: str
-
-
-@dataclass(frozen=True, kw_only=True)
-class SetBounds:
-    """From where generations may resume from now on, and which sampler positions they jump over."""
-
-    min_step: int
-    max_step: int
-    skip_windows: tuple[tuple[int, int], ...]
-    reason: str
-    skip: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,15 +146,15 @@ class Wait:
 Action = (
     Submit
     | Prepare
-    | StartCold
-    | Go
+    | ColdRestart
+    | GenerationWent
     | TakeEvidence
     | Flush
     | SaveAndLeave
     | Cancel
     | DropSpares
-    | CloseAttempt
-    | SetBounds
+    | AttemptEnded
+    | BoundsSet
     | PassOn
     | Reconfigure
     | SetState

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from ciuic.config import RunConfig
 from ciuic.config.executors import executor_of
-from ciuic.formats.journal.events import AlertQueued, StateChanged
+from ciuic.formats.journal.events import AlertQueued, GenerationWent, StateChanged
 from ciuic.formats.journal.history import AttemptHistory, History
 from ciuic.formats.snapshots.preservation import Ending
 from ciuic.formats.snapshots.report import Mode
@@ -23,7 +23,7 @@ from ciuic.supervisor.core.alerting.digest import digests
 from ciuic.supervisor.core.detect.completion import CAVEAT
 from ciuic.supervisor.core.detect.evidence import order_for
 from ciuic.supervisor.core.detect.non_finite import KEY
-from ciuic.supervisor.core.model.actions import Action, Answer, Go, Prepare, Submit, Tell, Wait
+from ciuic.supervisor.core.model.actions import Action, Answer, Prepare, Submit, Tell, Wait
 from ciuic.supervisor.core.model.dating import dated
 from ciuic.supervisor.core.model.observation import Observation
 from ciuic.supervisor.core.model.replay import unrepaired
@@ -205,7 +205,7 @@ def _go(case: DecisionInput) -> tuple[Action, ...]:
     first = found[0]
     if first is None or not first.port or not first.address:
         return ()
-    go = Go(
+    go = GenerationWent(
         attempt=control.attempt,
         generation=control.generation,
         members=control.members,

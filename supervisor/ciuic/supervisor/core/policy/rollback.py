@@ -1,14 +1,13 @@
 """Whether divergence stops the run, and where it rolls back to otherwise."""
 
 from ciuic.config import RunConfig
-from ciuic.formats.journal.events import Judged
+from ciuic.formats.journal.events import BoundsSet, Judged
 from ciuic.formats.journal.history import History
 from ciuic.messages import Message
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.detect.divergence import jumped_window, rule_for, window_of
 from ciuic.supervisor.core.detect.non_finite import KEY
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.model.actions import SetBounds
 from ciuic.supervisor.core.model.reduced import shape_failed
 from ciuic.supervisor.core.model.replay import Answer, answer_of, is_confirmed
 from ciuic.supervisor.core.model.verdict import Stop
@@ -54,7 +53,7 @@ def stop_or_go(history: History, failure: Judged, config: RunConfig) -> Stop | N
     )
 
 
-def roll_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
+def roll_back(case: DecisionInput, failure: Judged) -> tuple[BoundsSet, ...]:
     """Before the restart: the newest checkpoint before the step, and its data jumped from now on. Once a failure."""
     window, history = jumped_window(failure, case.config), case.history
     if window is None:
@@ -64,7 +63,7 @@ def roll_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
     found = case.observation.checkpoint
     before = found.step if found is not None and found.step <= failure.step else failure.step
     return (
-        SetBounds(
+        BoundsSet(
             min_step=history.min_step,
             max_step=-1 if found is None or is_confirmed(failure) else before,
             skip_windows=joined((*history.skip_windows, window)),
@@ -73,13 +72,13 @@ def roll_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
     )
 
 
-def _only_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
+def _only_back(case: DecisionInput, failure: Judged) -> tuple[BoundsSet, ...]:
     """The program does not tell which data it was: go back before the step, and jump nothing."""
     back = failure.verdict == VerdictKind.DIVERGED and case.history.max_step != failure.step
     if not back:
         return ()
     return (
-        SetBounds(
+        BoundsSet(
             min_step=case.history.min_step,
             max_step=failure.step,
             skip_windows=case.history.skip_windows,
@@ -88,13 +87,13 @@ def _only_back(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
     )
 
 
-def to_verified(case: DecisionInput, failure: Judged) -> tuple[SetBounds, ...]:
+def to_verified(case: DecisionInput, failure: Judged) -> tuple[BoundsSet, ...]:
     """After a failed cross-check or a suspect checkpoint, no start may use a state after the verified step."""
     history, verified = case.history, failure.limits.get("verified")
     if verified is None:
         return ()
     least = history.min_step if history.first_saved <= verified else 0
-    bounds = SetBounds(
+    bounds = BoundsSet(
         min_step=least, max_step=verified, skip_windows=history.skip_windows, reason=failure.reason
     )
     return () if (history.min_step, history.max_step) == (least, verified) else (bounds,)

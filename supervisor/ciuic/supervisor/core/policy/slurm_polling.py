@@ -1,6 +1,13 @@
 """When Slurm is polled sooner than usual, and which actions are safe while it does not answer."""
 
-from ciuic.formats.journal.events import Body, QueueAnswered, QueueSilent
+from ciuic.formats.journal.events import (
+    Body,
+    BoundsSet,
+    ColdRestart,
+    GenerationWent,
+    QueueAnswered,
+    QueueSilent,
+)
 from ciuic.formats.journal.history import History
 from ciuic.states import JobState, VerdictKind
 from ciuic.supervisor.core.detect.interruptions import job_terminated, looks_stopped
@@ -8,12 +15,9 @@ from ciuic.supervisor.core.model.actions import (
     Action,
     Answer,
     Flush,
-    Go,
     PassOn,
     Prepare,
-    SetBounds,
     SetState,
-    StartCold,
     TakeEvidence,
     Tell,
     Wait,
@@ -25,7 +29,18 @@ from ciuic.supervisor.core.policy.case import DecisionInput
 SILENT_S = 30.0  # a controller under load takes ten
 
 # They reach agents through the run directory, or only people: nothing of them is the queue's.
-_WITHIN_THE_JOB = (Prepare, StartCold, Go, SetBounds, TakeEvidence, Flush, PassOn, Answer, Tell, Wait)
+_WITHIN_THE_JOB = (
+    Prepare,
+    ColdRestart,
+    GenerationWent,
+    BoundsSet,
+    TakeEvidence,
+    Flush,
+    PassOn,
+    Answer,
+    Tell,
+    Wait,
+)
 
 
 def silent(observation: Observation) -> bool:

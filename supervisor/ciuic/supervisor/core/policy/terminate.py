@@ -1,11 +1,12 @@
 """Ending jobs: politely, then by force, and closing the attempt once the queue is sure."""
 
+from ciuic.formats.journal.events import AttemptEnded
 from ciuic.formats.snapshots.preservation import Ending
 from ciuic.messages import Message, code_of
 from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.alerting import warnings
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.model.actions import Action, Cancel, CloseAttempt, Wait
+from ciuic.supervisor.core.model.actions import Action, Cancel, Wait
 from ciuic.supervisor.core.policy.case import DecisionInput
 from ciuic.supervisor.core.policy.commands.sigterm import LEFT_TO_PLATFORM, NODES_MISSING
 from ciuic.supervisor.core.policy.flush import flush_first
@@ -61,7 +62,7 @@ def close(case: DecisionInput, reason: str) -> tuple[Action, ...]:
     attempt = case.newest
     assert attempt is not None
     word = case.observation.job.state if case.seen and case.job_over else JobState.GONE
-    return (CloseAttempt(attempt=attempt.number, job_state=word, reason=reason),)
+    return (AttemptEnded(attempt=attempt.number, job_state=word, reason=reason),)
 
 
 def clean_up(case: DecisionInput) -> tuple[Action, ...]:

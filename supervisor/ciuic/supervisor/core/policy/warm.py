@@ -3,15 +3,18 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ciuic.formats.journal.events import ColdRestart, GenerationWent
 from ciuic.formats.protocol.heartbeat import Heartbeat
 from ciuic.formats.protocol.warm import cold_reason
 from ciuic.messages import Message
-from ciuic.supervisor.core.model.actions import Action, Go, StartCold
+from ciuic.supervisor.core.model.actions import Action
 from ciuic.supervisor.core.model.warm import applies, why_cold
 from ciuic.supervisor.core.policy.case import DecisionInput
 
 
-def go_warm_or_cold(case: DecisionInput, go: Go, beats: Sequence[Heartbeat]) -> tuple[Action, ...]:
+def go_warm_or_cold(
+    case: DecisionInput, go: GenerationWent, beats: Sequence[Heartbeat]
+) -> tuple[Action, ...]:
     """`beats`: of all members, which are ready. A cold start waits until none of them keeps a process."""
     at, offers = (go.attempt, go.generation), [beat.parked for beat in beats if beat.parked]
     generation, control = case.history.generation(*at), case.observation.control
@@ -22,5 +25,5 @@ def go_warm_or_cold(case: DecisionInput, go: Go, beats: Sequence[Heartbeat]) -> 
     ranks, sizes = sum(count for count, _ in offers), {size for count, size in offers if count}
     if control.warm and not reason and len(offers) == len(beats) and sizes == {ranks}:
         return (replace(go, warm=True),)
-    cold = StartCold(attempt=at[0], generation=at[1], reason=reason or Message("warm.not_all_ranks"))
+    cold = ColdRestart(attempt=at[0], generation=at[1], reason=reason or Message("warm.not_all_ranks"))
     return (*((cold,) if control.warm or not generation.cold else ()), *(() if offers else (go,)))
