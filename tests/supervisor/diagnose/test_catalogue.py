@@ -2,11 +2,14 @@
 
 import time
 import tomllib
+from collections import Counter
+from dataclasses import fields
+from importlib import resources
 from pathlib import Path
 
 import pytest
 
-from ciuic.supervisor.diagnose.catalogue import SILENT, CatalogueError, Tier, catalogue_of, load, parse
+from ciuic.supervisor.diagnose.catalogue import FILES, SILENT, Entry, Tier, load
 from ciuic.supervisor.diagnose.lines import clean
 from ciuic.supervisor.diagnose.lines import parse as parse_line
 from ciuic.supervisor.diagnose.live import the_gate
@@ -59,21 +62,17 @@ def test_texts(entry):
         assert len(key) > 2 or key == "s3" or not key.isascii(), key
 
 
-def test_a_wrong_entry_is_refused():
-    good = {
-        "name": "x",
-        "class": "nan",
-        "tier": "root",
-        "keys": ["x"],
-        "patterns": ["x"],
-        "zh": "好",
-        "en": "good",
-    }
-    assert next(iter(parse({"entry": [good]}, "here"))).name == "x"
-    for change in ({"class": "odd"}, {"tier": "odd"}, {"patterns": ["("]}, {"more": 1}, {"retry": "maybe"}):
-        with pytest.raises(CatalogueError, match="x"):
-            parse({"entry": [{**good, **change}]}, "here")
-    assert catalogue_of(parse({"entry": [good]}, "here")).match("a x") is not None
+@pytest.mark.parametrize("name", FILES)
+def test_entries_have_only_known_keys(name):
+    known = {field.name for field in fields(Entry)} - {"cause"} | {"class"}
+    path = resources.files("ciuic.supervisor.diagnose") / "catalogue" / f"{name}.toml"
+    for raw in tomllib.loads(path.read_text(encoding="utf-8"))["entry"]:
+        assert set(raw) <= known, raw["name"]
+
+
+def test_names_are_unique():
+    counts = Counter(entry.name for entry in CATALOGUE.entries)
+    assert [name for name, count in counts.items() if count > 1] == []
 
 
 @pytest.mark.parametrize("entry", PATTERNED, ids=lambda entry: entry.name)

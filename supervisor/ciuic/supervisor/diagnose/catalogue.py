@@ -1,4 +1,4 @@
-"""The failure signatures: loaded from the TOML files beside this module, checked, and matched against one text.
+"""The failure signatures: loaded from the TOML files beside this module, and matched against one text.
 
 Reading happens once, in `load`; everything else is pure. Order matters: the first entry that matches counts, so
 the files stand from the narrow to the general.
@@ -37,24 +37,6 @@ FILES = (
     "starts",
     "exits",
     "guesses",
-)
-_KEYS = frozenset(
-    {
-        "name",
-        "class",
-        "tier",
-        "retry",
-        "blame",
-        "keys",
-        "patterns",
-        "unless",
-        "within",
-        "any_level",
-        "generic",
-        "proof",
-        "zh",
-        "en",
-    }
 )
 
 # What a machine reports beside the program's errors explains them, also when it comes a little later.
@@ -99,10 +81,6 @@ class Retry(StrEnum):
     def again(self) -> bool:
         """The answer for somebody who does not count attempts."""
         return self is not Retry.NO
-
-
-class CatalogueError(Exception):
-    """The catalogue's data is wrong; a test loads it, so users never see this."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -206,56 +184,43 @@ def catalogue_of(entries: Iterable[Entry]) -> Catalogue:
 
 @cache
 def load() -> Catalogue:
-    """The catalogue that comes with this package.
-
-    Raises:
-        CatalogueError: an entry is wrong.
-    """
+    """The catalogue that comes with this package."""
     folder = resources.files(__package__) / "catalogue"
     entries: list[Entry] = []
     for name in FILES:
         data = tomllib.loads((folder / f"{name}.toml").read_text(encoding="utf-8"))
-        entries += parse(data, name)
-    names = [entry.name for entry in entries]
-    if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise CatalogueError(f"names that occur twice: {', '.join(twice)}")
+        entries += parse(data)
     return catalogue_of(entries)
 
 
-def parse(data: Mapping[str, Any], where: str) -> Iterable[Entry]:
+def parse(data: Mapping[str, Any]) -> Iterable[Entry]:
     """The entries of one file; `[fix.CLASS]` gives the texts of entries that have none of their own."""
     fixes = data.get("fix", {})
-    return [_entry(raw, fixes, where) for raw in data.get("entry", [])]
+    return [_entry(raw, fixes) for raw in data.get("entry", [])]
 
 
-def _entry(raw: Mapping[str, Any], fixes: Mapping[str, Any], where: str) -> Entry:
-    name = raw.get("name", "?")
-    if unknown := set(raw) - _KEYS:
-        raise CatalogueError(f"{where}: {name}: unknown {', '.join(sorted(unknown))}")
-    try:
-        cause, tier = Cause(raw["class"]), Tier(raw["tier"])
-        words = {**fixes.get(cause, {}), **raw}
-        silent = tier in SILENT
-        return Entry(
-            name=name,
-            cause=cause,
-            tier=tier,
-            retry=Retry(raw.get("retry", "no")),
-            blame=raw.get("blame", False),
-            any_level=raw.get("any_level", False),
-            generic=raw.get("generic", False),
-            proof=raw.get("proof", False),
-            keys=tuple(raw["keys"]),
-            patterns=tuple(
-                re.compile(launchers.BY_NAME.get(text, text), re.IGNORECASE) for text in raw["patterns"]
-            ),
-            unless=_compiled(raw.get("unless")),
-            within=_compiled(raw.get("within")),
-            zh=words.get("zh", "") if silent else words["zh"],
-            en=words.get("en", "") if silent else words["en"],
-        )
-    except (KeyError, ValueError, re.error) as error:
-        raise CatalogueError(f"{where}: {name}: {type(error).__name__}: {error}") from error
+def _entry(raw: Mapping[str, Any], fixes: Mapping[str, Any]) -> Entry:
+    cause, tier = Cause(raw["class"]), Tier(raw["tier"])
+    words = {**fixes.get(cause, {}), **raw}
+    silent = tier in SILENT
+    return Entry(
+        name=raw["name"],
+        cause=cause,
+        tier=tier,
+        retry=Retry(raw.get("retry", "no")),
+        blame=raw.get("blame", False),
+        any_level=raw.get("any_level", False),
+        generic=raw.get("generic", False),
+        proof=raw.get("proof", False),
+        keys=tuple(raw["keys"]),
+        patterns=tuple(
+            re.compile(launchers.BY_NAME.get(text, text), re.IGNORECASE) for text in raw["patterns"]
+        ),
+        unless=_compiled(raw.get("unless")),
+        within=_compiled(raw.get("within")),
+        zh=words.get("zh", "") if silent else words["zh"],
+        en=words.get("en", "") if silent else words["en"],
+    )
 
 
 def _compiled(pattern: str | None) -> re.Pattern[str] | None:
