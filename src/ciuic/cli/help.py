@@ -17,6 +17,7 @@ from typer.core import TyperGroup
 
 from ciuic.messages.language import language
 from ciuic.messages.message import CATALOG
+from ciuic.states import ExitCode
 
 if TYPE_CHECKING:
     from typer._click.formatting import HelpFormatter
@@ -71,8 +72,17 @@ class Commands(TyperGroup):
             return super().parse_args(ctx, others if for_help else args)
 
     def invoke(self, ctx: Any) -> Any:
-        with _translated_errors(ctx):
-            return super().invoke(ctx)
+        """Run the command. If its configuration is wrong, print the problems and exit with 78."""
+        try:
+            with _translated_errors(ctx):
+                return super().invoke(ctx)
+        except ValueError as error:
+            from ciuic.config import ConfigError
+
+            if not isinstance(error, ConfigError):
+                raise
+            typer.echo(error.told(), err=True)
+            raise typer.Exit(ExitCode.CONFIG) from error
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         shown = [name for name in self.list_commands(ctx) if not self.commands[name].hidden]

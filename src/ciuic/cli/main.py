@@ -104,10 +104,3 @@ def main() -> None:
             raise
         print(localize(not_installed(error.name)), file=sys.stderr)
         sys.exit(78)
-    except ValueError as error:
-        from ciuic.config import ConfigError
-
-        if not isinstance(error, ConfigError):
-            raise
-        print(error.told(), file=sys.stderr)
-        sys.exit(78)

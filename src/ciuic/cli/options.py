@@ -18,7 +18,7 @@ def _known(context: typer.Context, value: str) -> str:
     if value and not value.lower().startswith(("zh", "en")):
         raise typer.BadParameter(f"{value!r} is not supported; use zh or en")
     set_language(value)
-    context.call_on_close(lambda: set_language(""))
+    context.find_root().call_on_close(lambda: set_language(""))  # the top-level command prints errors
     return value
 
 

@@ -67,7 +67,9 @@ def test_one_variable_is_enough_for_the_test_alert(tmp_path: Path) -> None:
 def test_a_recipe_with_problems_is_refused(tmp_path: Path) -> None:
     recipe = tmp_path / "recipe.toml"
     recipe.write_text("[job]\nnodes = 0\n")
-    assert doctor("--config", str(recipe)).returncode == 78
+    refused = doctor("--config", str(recipe), "--lang", "zh", CIUIC_LANG="en")
+    assert refused.returncode == 78
+    assert "问题" in refused.stderr
 
 
 def test_a_probe_that_hangs_costs_its_limit_only(tmp_path: Path) -> None:

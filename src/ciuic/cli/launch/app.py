@@ -99,22 +99,21 @@ def submit(  # noqa: PLR0913 - each is an option of the command
     """Create a run from a recipe or sbatch script and submit it. The last line of the output is the run id."""
     from ciuic.cli.launch.allocation import enclosing, placed_in
     from ciuic.cli.launch.nodes import joining_recipe, refuse_missing_nodes, settings_for
-    from ciuic.cli.launch.settings import load_file, refusing
+    from ciuic.cli.launch.settings import load_file
     from ciuic.cli.launch.submission import submit_run
 
     node = None
-    with refusing():
-        if run_id and not is_script(config):
-            node = joining_recipe(config, overrides or (), rank=node_rank, master=master_addr)
-        if node:
-            overrides = [
-                *(overrides or ()),
-                *(f"job.{key}={value}" for key, value in settings_for(node).items()),
-            ]
-        loaded, store = load_file(config, sbatch_options, arguments, overrides)
-        refuse_missing_nodes(
-            loaded.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
-        )
+    if run_id and not is_script(config):
+        node = joining_recipe(config, overrides or (), rank=node_rank, master=master_addr)
+    if node:
+        overrides = [
+            *(overrides or ()),
+            *(f"job.{key}={value}" for key, value in settings_for(node).items()),
+        ]
+    loaded, store = load_file(config, sbatch_options, arguments, overrides)
+    refuse_missing_nodes(
+        loaded.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
+    )
     if follow and executor_of(loaded.job).scheduler:
         loaded = placed_in(loaded, enclosing(overrides or ()))
     return submit_run(
@@ -132,12 +131,11 @@ def submit(  # noqa: PLR0913 - each is an option of the command
 def _plot(path: Path, overrides: list[str] | None, *, json_output: bool) -> None:
     """The schedule alone: of the recipe's problems only those matter that bend the curves."""
     from ciuic.cli.launch.plot import NEEDED, drawn
-    from ciuic.cli.launch.settings import refusing, warn_of_setting
+    from ciuic.cli.launch.settings import warn_of_setting
     from ciuic.config import load
     from ciuic.config.schedule import sampled
 
-    with refusing():
-        loaded = load(path, overrides or (), only=NEEDED, warn=warn_of_setting)
+    loaded = load(path, overrides or (), only=NEEDED, warn=warn_of_setting)
     if loaded.job.command:
         echo(warning(Message("check.plot_custom_script")), err=True)
     curves = sampled(loaded)

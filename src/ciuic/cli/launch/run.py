@@ -77,7 +77,6 @@ def run(  # noqa: PLR0913 - each is an option of the command
     from ciuic.cli.launch.command_warnings import require_script
     from ciuic.cli.launch.job_defaults import launcher_in
     from ciuic.cli.launch.nodes import joining, refuse_missing_nodes, settings_for, started_by_platform
-    from ciuic.cli.launch.settings import refusing
     from ciuic.cli.launch.submission import submit_run
     from ciuic.config.recipe.names import run_name
     from ciuic.slurm.submission.platforms import label_overrides
@@ -114,15 +113,12 @@ def run(  # noqa: PLR0913 - each is an option of the command
             if node.source[0] != "-" and not (job.get("ranks_per_node") or job.get("gpus_per_node")):
                 job.setdefault("launch", "node")  # as the platform would start it
 
-    with refusing():
-        config = _load(
-            settings, [*label_overrides(os.environ), *(overrides or ())], follow=follow, place=place
-        )
-        refuse_missing_nodes(
-            config.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
-        )
-        if not dry_run:
-            require_script(config.job, _SOURCE)
+    config = _load(settings, [*label_overrides(os.environ), *(overrides or ())], follow=follow, place=place)
+    refuse_missing_nodes(
+        config.job, node, has_id=bool(run_id), options=node_rank is not None or bool(master_addr)
+    )
+    if not dry_run:
+        require_script(config.job, _SOURCE)
     return submit_run(
         config,
         source=_SOURCE,

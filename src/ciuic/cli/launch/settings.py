@@ -1,8 +1,7 @@
 """What `ciuic check`, `submit` and `run` share: load the settings, and print their problems."""
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,19 +27,8 @@ from ciuic.slurm.limits.site import SLURM_S
 from ciuic.slurm.sbatch.recipe import from_script
 from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.slurm.submission.platforms import label_overrides
-from ciuic.states import ExitCode
 from ciuic.system.errors import warning, within
 from ciuic.system.secrets import conceal_words, escape, is_secret
-
-
-@contextmanager
-def refusing() -> Iterator[None]:
-    """Print the problems of a configuration and exit with 78."""
-    try:
-        yield
-    except ConfigError as error:
-        typer.echo(error.told(), err=True)
-        raise typer.Exit(ExitCode.CONFIG) from error
 
 
 def warn_of_setting(problem: Problem) -> None:
@@ -138,12 +126,11 @@ def load_file(
 ) -> tuple[RunConfig, Callable[[RunDir], None]]:
     """A recipe or a script, and the function that stores the files that its run needs."""
     overrides = [*label_overrides(os.environ), *(overrides or ())]
-    with refusing():
-        if is_script(path):
-            return load_script(path, options or (), arguments or (), overrides)
-        loaded = load_recipe(path, overrides, warn_of_setting)
-        if problem := v4_problem(loaded):
-            raise ConfigError(str(path), [problem])
+    if is_script(path):
+        return load_script(path, options or (), arguments or (), overrides)
+    loaded = load_recipe(path, overrides, warn_of_setting)
+    if problem := v4_problem(loaded):
+        raise ConfigError(str(path), [problem])
     if options or arguments:
         raise typer.BadParameter(localize(Message("run_command.recipe_takes_no_arguments", recipe=path)))
     return loaded, lambda _: None

@@ -17,7 +17,7 @@ from ciuic.cli.launch.command_warnings import restart_warnings
 from ciuic.cli.launch.existing import run_with_id, warn_of_same_command
 from ciuic.cli.launch.follow import Followed, Interrupts
 from ciuic.cli.launch.recipe_warnings import missing_in_job
-from ciuic.cli.launch.settings import refusing, warn, without_secrets
+from ciuic.cli.launch.settings import warn, without_secrets
 from ciuic.cli.launch.site_check import check_site
 from ciuic.cli.options import echo
 from ciuic.config import ConfigError, RunConfig
@@ -83,25 +83,24 @@ def submit_run(  # noqa: PLR0913 - the options of two commands
         return run_with_id(place, run_id, config, store, node) if run_id else None
 
     try:
-        with refusing():
-            if run := existing():
-                return _repeated(run, followed, dry_run=dry_run, follow=follow)
-            announce()
-            if not dry_run:
-                _require_trainer(config)
-            warn(config)
-            check_site(config, store, source=source, refuse=not dry_run)
-            if dry_run:
-                _print_dry_run(config, place, source, store)
-                return None
-            try:
-                outcome, interrupts = _create_and_submit(
-                    config, place, store, follow=follow, run_id=run_id, node=node
-                )
-            except OSError as error:  # the same command may have been quicker
-                if error.errno in {errno.ENOTEMPTY, errno.EEXIST} and (run := existing()):
-                    return _repeated(run, followed, dry_run=False, follow=follow)
-                raise
+        if run := existing():
+            return _repeated(run, followed, dry_run=dry_run, follow=follow)
+        announce()
+        if not dry_run:
+            _require_trainer(config)
+        warn(config)
+        check_site(config, store, source=source, refuse=not dry_run)
+        if dry_run:
+            _print_dry_run(config, place, source, store)
+            return None
+        try:
+            outcome, interrupts = _create_and_submit(
+                config, place, store, follow=follow, run_id=run_id, node=node
+            )
+        except OSError as error:  # the same command may have been quicker
+            if error.errno in {errno.ENOTEMPTY, errno.EEXIST} and (run := existing()):
+                return _repeated(run, followed, dry_run=False, follow=follow)
+            raise
     except OSError as error:
         echo(Message("submit.create_failed", place=place, why=plainly(error)), err=True)
         raise typer.Exit(ExitCode.FAILED) from error

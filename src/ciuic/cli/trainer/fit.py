@@ -70,11 +70,7 @@ def fit(
     from ciuic import config as configuration
     from ciuic.trainer.batch import fit as fitting
 
-    try:
-        wanted = configuration.load(config, overrides or ())
-    except configuration.ConfigError as error:
-        typer.echo(error.told(), err=True)
-        raise typer.Exit(ExitCode.CONFIG) from error
+    wanted = configuration.load(config, overrides or ())
     if wanted.job.command:
         echo(located("fit", Message("fit.custom_script")), err=True)
         raise typer.Exit(ExitCode.CONFIG)

@@ -32,20 +32,15 @@ def doctor(
     import json
     from dataclasses import asdict
 
-    from ciuic.config import ConfigError, load
+    from ciuic.config import load
     from ciuic.messages.language import language
-    from ciuic.states import ExitCode
     from ciuic.supervisor.adapters.runs import root_of
     from ciuic.supervisor.doctor.examine import examine
     from ciuic.supervisor.doctor.finding import DoctorJson, exit_code, report
 
     if copies and config is None:
         raise typer.BadParameter(text("command.needs_config"))
-    try:
-        recipe = None if config is None else load(config)
-    except ConfigError as error:
-        typer.echo(error.told(), err=True)
-        raise typer.Exit(ExitCode.CONFIG) from error
+    recipe = None if config is None else load(config)
     probes = ["slurm", "storage", "news", "packages", "machine", *["alerts"] * alert, *["copies"] * copies]
     probes += ["container"] * bool(recipe and recipe.job.image)
     findings = examine(probes, root_of(root).path, config.resolve() if config else None)
