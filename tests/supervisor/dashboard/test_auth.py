@@ -150,6 +150,5 @@ def test_under_any_prefix_whether_the_proxy_strips_it_or_not(port) -> None:
         assert json.loads(ask(port, f"{prefix}/picture?run=t-1")[2])["picture"]["head"]
 
 
-def test_a_file_that_has_not_changed_is_not_sent_again(port) -> None:
-    tag = ask(port, "/static/app.js")[1]["ETag"]
-    assert ask(port, "/static/app.js", **{"If-None-Match": tag})[0] == 304
+def test_a_browser_keeps_no_file_that_an_upgrade_could_change(port) -> None:
+    assert ask(port, "/static/app.js")[1]["Cache-Control"] == "no-store"

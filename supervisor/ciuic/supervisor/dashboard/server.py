@@ -5,7 +5,6 @@ path, so that a proxy may put us under any prefix, and strip it or not.
 """
 
 import gzip
-import hashlib
 import json
 import socket
 import threading
@@ -52,7 +51,6 @@ _DENIED = '<!doctype html><meta charset="utf-8"><title>ciuic</title>\n<p>{}</p>\
 class _File:
     kind: str
     packed: bytes
-    tag: str
 
 
 class Server(ThreadingHTTPServer):
@@ -154,11 +152,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._say(HTTPStatus.NOT_FOUND, "nothing here\n", "text/plain")
 
     def _file(self, file: _File) -> None:
-        headers = {"ETag": file.tag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
-        if self.headers.get("If-None-Match") == file.tag:
-            self._send(HTTPStatus.NOT_MODIFIED, b"", headers)
-            return
-        self._send_packed(file.packed, {**headers, "Content-Type": file.kind})
+        self._send_packed(file.packed, {"Content-Type": file.kind, "Cache-Control": "no-store"})
 
     def _picture(self, channel: Channel) -> None:
         whole = channel.whole(_PICTURE_S)
@@ -219,8 +213,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         for key, value in (_SAFE | dict(headers)).items():
             self.send_header(key, value)
-        if status is not HTTPStatus.NOT_MODIFIED:
-            self.send_header("Content-Length", str(len(body)))
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         if self.command != "HEAD":
             self.wfile.write(body)
@@ -235,10 +228,6 @@ def _files() -> dict[str, _File]:
     found["report.css"] = files("ciuic.supervisor.report").joinpath("style.css").read_bytes()
     found["words.json"] = json.dumps(catalogue(), ensure_ascii=False).encode()
     return {
-        name: _File(
-            kind=_KINDS[name.rpartition(".")[2]],
-            packed=gzip.compress(data, mtime=0),
-            tag=f'"{hashlib.sha256(data).hexdigest()[:20]}"',
-        )
+        name: _File(kind=_KINDS[name.rpartition(".")[2]], packed=gzip.compress(data, mtime=0))
         for name, data in found.items()
     }
