@@ -7,10 +7,11 @@ import pytest
 
 from ciuic.config import RunConfig
 from ciuic.messages import Message
+from ciuic.slurm.limits.site import Site, parse_config
 from ciuic.supervisor.doctor.finding import Finding, State, exit_code, report
 from ciuic.supervisor.doctor.machine import MachineSeen, drivers, judge_machine
 from ciuic.supervisor.doctor.packages import PackagesSeen, judge_packages
-from ciuic.supervisor.doctor.slurm import SlurmSeen, judge_slurm, parse_config, probe_slurm
+from ciuic.supervisor.doctor.slurm import SlurmSeen, judge_slurm, probe_slurm
 from ciuic.supervisor.doctor.storage import StorageSeen, judge_storage
 from ciuic.system.mounts import MountEntry
 
@@ -34,7 +35,7 @@ def on_slurm(**job) -> RunConfig:
 
 
 def judged(values: dict[str, str], config: RunConfig | None = None) -> dict[str, Finding]:
-    seen = SlurmSeen(version="slurm 22.05.8", config={**SLURM, **values})
+    seen = SlurmSeen(version="slurm 22.05.8", site=Site(config={**SLURM, **values}))
     return {finding.id: finding for finding in judge_slurm(seen, config)}
 
 

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from ciuic.config import RunConfig, parse
+from ciuic.slurm.limits.site import Site, parse_partitions
 from ciuic.supervisor.doctor.cuda import cuda_finding
 from ciuic.supervisor.doctor.finding import State
 from ciuic.supervisor.doctor.gpus import probe_gpus
@@ -89,7 +90,8 @@ def test_the_default_memory_is_compared_with_the_need(corpus, cluster, job, stat
         "deepspeed": {"zero_stage": 3},
     }
     config = None if job is None else parse(sections, source="recipe", bases=[])
-    findings = judge_slurm(SlurmSeen(config=cluster, partitions=PARTITIONS), config)
+    site = Site(config=cluster, partitions=parse_partitions(PARTITIONS))
+    findings = judge_slurm(SlurmSeen(site=site), config)
     (found,) = [finding for finding in findings if finding.id == "slurm.memory"]
     assert (found.state, words in found.what) == (state, True), found
     assert ('mem = "0"' in found.fix) == (state is State.WARN)

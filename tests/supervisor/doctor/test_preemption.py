@@ -2,6 +2,7 @@
 
 import pytest
 
+from ciuic.slurm.limits.site import Site, parse_partitions
 from ciuic.supervisor.doctor.finding import State
 from ciuic.supervisor.doctor.slurm import SlurmSeen, judge_slurm
 from tests.codes import has
@@ -16,7 +17,8 @@ PartitionName=kind Default=NO GraceTime=60 PreemptMode=CANCEL
 
 def row(parameters: str = "(null)", **job):
     values = SLURM | {"PreemptType": "preempt/partition_prio", "PreemptParameters": parameters}
-    found = judge_slurm(SlurmSeen(config=values, partitions=PARTITIONS), on_slurm(**job))
+    site = Site(config=values, partitions=parse_partitions(PARTITIONS))
+    found = judge_slurm(SlurmSeen(site=site), on_slurm(**job))
     return next((item for item in found if item.id == "slurm.preemption"), None)
 
 

@@ -2,7 +2,6 @@
 
 import platform
 import re
-import subprocess
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 
 from ciuic.config import RunConfig
 from ciuic.messages import Message
+from ciuic.supervisor.doctor.clients import ask
 from ciuic.supervisor.doctor.finding import Finding, State, ok, skipped, warning
 from ciuic.system.installation import _release, install_command, operators_directory
 
@@ -58,12 +58,7 @@ def measure_packages() -> PackagesSeen:
 
 def _verbs() -> str:
     """As the loader finds it; its real name has its version."""
-    try:
-        listed = subprocess.run(
-            ["ldconfig", "-p"], capture_output=True, text=True, timeout=10, check=False
-        ).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
+    listed, _ = ask(10, "ldconfig", "-p")
     found = re.search(r"libibverbs\.so\.1 .*=> (\S+)", listed)
     return Path(found[1]).resolve().name if found else ""
 

@@ -2,13 +2,13 @@
 
 import re
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from ciuic.config import RunConfig
 from ciuic.config.executors import executor_of
 from ciuic.messages import Message
-from ciuic.slurm.limits.site import parse_config, read_site
+from ciuic.slurm.limits.site import Site, parse_config, read_site
 from ciuic.slurm.scheduler.timeouts import QueryDeadline
 from ciuic.supervisor.doctor.clients import ask
 from ciuic.supervisor.doctor.container import judge_unpacking
@@ -25,29 +25,24 @@ _ASK_S = 12.0  # a client gives up on a silent controller after about nine
 
 @dataclass(frozen=True, kw_only=True)
 class SlurmSeen:
-    """`config`: `scontrol show config` by name; None when the controller did not answer, then `problem` says how."""
+    """`site` is None when the controller did not answer; then `problem` says how."""
 
     missing: tuple[str, ...] = ()
     version: str = ""
-    config: Mapping[str, str] | None = None
+    site: Site | None = None
     problem: str = ""
-    partitions: str = ""
 
 
 def measure_slurm(which: Callable[[str], str | None] = shutil.which) -> SlurmSeen:
-    """Ask the clients; three calls, each with a limit."""
+    """Ask the clients; each call has a limit. The site is read only from a controller that has answered."""
     missing = tuple(name for name in _CLIENTS if which(name) is None)
     if "scontrol" in missing:
         return SlurmSeen(missing=missing)
     version, _ = ask(_ASK_S, "scontrol", "--version")
     text, problem = ask(_ASK_S, "scontrol", "show", "config")
-    return SlurmSeen(
-        missing=missing,
-        version=version.strip(),
-        config=None if problem else parse_config(text),
-        problem=problem,
-        partitions="" if problem else ask(_ASK_S, "scontrol", "--all", "--oneliner", "show", "partition")[0],
-    )
+    # Without a visible partition, `read_site` leaves the configuration empty.
+    site = None if problem else replace(read_site(QueryDeadline(_ASK_S)), config=parse_config(text))
+    return SlurmSeen(missing=missing, version=version.strip(), site=site, problem=problem)
 
 
 def probe_slurm(config: RunConfig | None) -> list[Finding]:
@@ -56,8 +51,8 @@ def probe_slurm(config: RunConfig | None) -> list[Finding]:
         return [skipped("slurm.clients", Message("doctor.slurm_not_needed", executor=config.job.executor))]
     seen = measure_slurm()
     found = judge_slurm(seen, config)
-    if config is not None and seen.config is not None and not seen.missing:
-        found += judge_limits(read_site(QueryDeadline(_ASK_S)), config)
+    if config is not None and seen.site is not None and not seen.missing:
+        found += judge_limits(seen.site, config)
     return found
 
 
@@ -73,19 +68,18 @@ def judge_slurm(seen: SlurmSeen, config: RunConfig | None) -> list[Finding]:
         ok("slurm.clients", Message("doctor.clients_ok")),
         *([_version(seen.version)] if seen.version else []),
     ]
-    if seen.config is None:
+    if seen.site is None:
         what = Message("doctor.controller_down", error=seen.problem)
         down = warning("slurm.controller", what, "doctor.controller")
         return [*found, replace(down, state=State.FAIL) if needed else down]
-    found.append(
-        ok("slurm.controller", Message("doctor.controller_ok", cluster=seen.config.get("ClusterName", "?")))
-    )
+    cluster = seen.site.config.get("ClusterName", "?")
+    found.append(ok("slurm.controller", Message("doctor.controller_ok", cluster=cluster)))
     return [
         *found,
-        *judge_settings(seen.config, config),
-        *judge_unpacking(seen.config, config),
-        *judge_preemption(seen.config, seen.partitions, config),
-        *judge_default_memory(seen.config, seen.partitions, config),
+        *judge_settings(seen.site.config, config),
+        *judge_unpacking(seen.site.config, config),
+        *judge_preemption(seen.site, config),
+        *judge_default_memory(seen.site, config),
     ]
 
 

@@ -1,12 +1,10 @@
 """Checks the memory that Slurm gives a job that requests none."""
 
-from collections.abc import Mapping
-
 from ciuic.config import RunConfig
 from ciuic.config.memory.capacity import GIB, requested_memory
 from ciuic.messages import Message
 from ciuic.slurm.limits.defaults import LEAST_PER_GPU, default_memory, needed_memory
-from ciuic.slurm.limits.site import Record, Site, parse_partitions
+from ciuic.slurm.limits.site import Record, Site
 from ciuic.supervisor.doctor.finding import Finding, State, ok
 
 _ID = "slurm.memory"
@@ -14,13 +12,8 @@ _ID = "slurm.memory"
 _USUAL_GPUS, _USUAL_CPUS = 8, 64
 
 
-def judge_default_memory(
-    cluster: Mapping[str, str], partitions: str, config: RunConfig | None
-) -> list[Finding]:
-    """`cluster`: `scontrol show config` by name. `partitions`: the text of `scontrol --oneliner show partition`.
-
-    Without a recipe, the partition with the least memory counts.
-    """
+def judge_default_memory(site: Site, config: RunConfig | None) -> list[Finding]:
+    """Without a recipe, the partition with the least memory counts."""
     if config is not None and (request := requested_memory(config.job)):
         return [ok(_ID, Message("doctor.memory_requested", option=request.source))]
     gpus, cpus, need = _USUAL_GPUS, _USUAL_CPUS, _USUAL_GPUS * LEAST_PER_GPU
@@ -28,8 +21,8 @@ def judge_default_memory(
         gpus, cpus, need = config.job.gpus_per_node, config.job.cpus_per_node, needed_memory(config)
     defaults = [
         found
-        for partition in _partitions(partitions, config) or [{}]
-        if (found := default_memory(partition, cluster, gpus, cpus))
+        for partition in _partitions(site, config) or [{}]
+        if (found := default_memory(partition, site.config, gpus, cpus))
     ]
     if not defaults:
         return [ok(_ID, Message("doctor.memory_unlimited"))]
@@ -48,9 +41,8 @@ def judge_default_memory(
     ]
 
 
-def _partitions(text: str, config: RunConfig | None) -> list[Record]:
+def _partitions(site: Site, config: RunConfig | None) -> list[Record]:
     """Those in which the job may run; without a recipe, the default one and those with GPUs."""
-    site = Site(partitions=parse_partitions(text))
     if config is not None:
         return site.partitions_named(config.job.partition)
     return [

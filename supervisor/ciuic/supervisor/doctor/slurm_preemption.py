@@ -1,19 +1,20 @@
 """Whether a preempted job gets the time and the signal to save. Pure."""
 
 import re
-from collections.abc import Mapping
 
 from ciuic.config import RunConfig
 from ciuic.messages import Message
+from ciuic.slurm.limits.site import Site
 from ciuic.supervisor.doctor.finding import Finding, State, ok
 
 _ID = "slurm.preemption"
 
 
-def judge_preemption(values: Mapping[str, str], partitions: str, config: RunConfig | None) -> list[Finding]:
-    """From `scontrol show config` and `scontrol --oneliner show partition`; nothing where no job is preempted."""
+def judge_preemption(site: Site, config: RunConfig | None) -> list[Finding]:
+    """Nothing where no job is preempted."""
+    values = site.config
     kind = values.get("PreemptType", "")
-    graces = _grace_times(partitions, config)
+    graces = _grace_times(site, config)
     by_qos = kind.endswith("/qos")  # then the QOS has the grace time
     if not by_qos and not (kind.endswith("/partition_prio") and graces):
         return []
@@ -36,20 +37,11 @@ def judge_preemption(values: Mapping[str, str], partitions: str, config: RunConf
     return [Finding(id=_ID, state=State.WARN, what=what, why=why, fix=fix)]
 
 
-def _grace_times(partitions: str, config: RunConfig | None) -> dict[str, int]:
+def _grace_times(site: Site, config: RunConfig | None) -> dict[str, int]:
     """Of the partitions whose jobs are ended by a preemption: the recipe's, or all without one."""
-    rows = [dict(re.findall(r"(?:^| )(\w+)=(\S*)", line)) for line in partitions.splitlines()]
-    if config is not None:
-        names = config.job.partition.split(",") if config.job.partition else []
-        rows = [
-            row
-            for row in rows
-            if (row.get("PartitionName") in names if names else row.get("Default") == "YES")
-        ]
+    rows = site.partitions if config is None else site.partitions_named(config.job.partition)
     return {
         row["PartitionName"]: int(row["GraceTime"])
         for row in rows
-        if "PartitionName" in row
-        and row.get("GraceTime", "").isdecimal()
-        and re.search("CANCEL|REQUEUE", row.get("PreemptMode", ""))
+        if row.get("GraceTime", "").isdecimal() and re.search("CANCEL|REQUEUE", row.get("PreemptMode", ""))
     }
