@@ -84,10 +84,9 @@ def test_a_worker_starts_there(tmp_path):
     try:
         wait_for(lambda: heard("ready"), what="the starter")
         with open(os.devnull, "wb") as nothing:
-            warm.spawn(
-                0, command=[sys.executable, "-c", code], entry="", output=nothing.fileno(), master=None,
-                environment={**os.environ, VARIABLE: str(cpu)},
-            )  # fmt: skip
+            environment = {**os.environ, VARIABLE: str(cpu)}
+            order = {"worker": 0, "command": [sys.executable, "-c", code], "environment": environment}
+            warm.send({"order": "spawn", **order}, [nothing.fileno()])
         wait_for(lambda: heard("exited"), what="its end")
     finally:
         warm.close()

@@ -62,14 +62,8 @@ def test_the_driver_stays_closed_and_forks_get_their_threads(tmp_path, gpus, vis
         own = [line for line in calls.read_text().splitlines() if line.startswith(f"{server.pid} ")]
         assert not [line for line in own if any(word in line for word in ("nvml", " cuda", "cc'", "++"))]
         with output.open("w") as file:
-            server.spawn(
-                0,
-                command=(),
-                entry="cuda_build:worker",
-                environment=environment | {"OMP_NUM_THREADS": "3"},
-                output=file.fileno(),
-                master=None,
-            )
+            order = {"order": "spawn", "worker": 0, "command": (), "entry": "cuda_build:worker"}
+            server.send(order | {"environment": environment | {"OMP_NUM_THREADS": "3"}}, [file.fileno()])
         wait_for(lambda: events.extend(server.events()) or any(one["event"] == "exited" for one in events))
     finally:
         server.kill()

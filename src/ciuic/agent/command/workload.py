@@ -30,7 +30,7 @@ from ciuic.agent.workers.launch import Launch, place_of
 from ciuic.agent.workers.output import WorkerOutput, continue_output
 from ciuic.agent.workers.progress_records import hook_directory, keep_page_directory, remove_hook
 from ciuic.agent.workers.worker import Watched, new_worker
-from ciuic.agent.workers.workload import ProgramStatus, Workload
+from ciuic.agent.workers.workload import ProgramStatus, Workload, longest_waits
 from ciuic.config import RunConfig
 from ciuic.formats.layout import AttemptDir, RunDir
 from ciuic.formats.protocol.exits import WorkerExit
@@ -331,10 +331,8 @@ class CustomScript(Workload):
         return self._watch.report(now, self._save.held if self._save else ())
 
     def usual(self) -> dict[str, float]:
-        longest = super().usual()
-        for worker in self._watch.workers if self._watch else ():
-            longest |= {word: max(seconds, longest.get(word, 0.0)) for word, seconds in worker.usual.items()}
-        return longest
+        ranks = self._watch.workers if self._watch else []
+        return longest_waits([*self._group.workers.values(), *ranks])
 
     def end(self, *, warm_for: int = 0) -> None:
         self._warm, self.parked = None, ()

@@ -30,44 +30,21 @@ class ForkServerClient:
         self.ready = False
         self.lost = False
 
-    def spawn(  # noqa: PLR0913 - one for each descriptor
-        self,
-        worker: int,
-        *,
-        command: Sequence[str],
-        entry: str,
-        environment: Mapping[str, str],
-        output: int,
-        master: int | None,
-        errors: int | None = None,
-        stdin: int | None = None,
-        directory: str = "",
-    ) -> None:
-        """Start one worker; the descriptors are ours to close afterwards. `errors`: its stderr, if not `output`."""
-        descriptors = [item for item in (output, master, errors, stdin) if item is not None]
-        order = {
-            "order": "spawn",
-            "worker": worker,
-            "command": list(command),
-            "entry": entry,
-            "environment": dict(environment),
-            "errors": errors is not None,
-            "stdin": stdin is not None,
-            "directory": directory,
-        }
+    def send(self, order: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
+        """Give an order. The descriptors that go with it are ours to close afterwards."""
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # `lost` will be heard
             socket.send_fds(self.socket, [json.dumps(order).encode()], descriptors)
 
     def signal(self, worker: int, number: signal.Signals) -> None:
-        self._send({"order": "signal", "worker": worker, "signal": int(number)})
+        self.send({"order": "signal", "worker": worker, "signal": int(number)})
 
     def end(self) -> None:
         """Kill all workers; `ended` follows."""
-        self._send({"order": "end"})
+        self.send({"order": "end"})
 
     def ping(self) -> None:
         """Ask whether it still takes orders; `pong` follows."""
-        self._send({"order": "ping"})
+        self.send({"order": "ping"})
 
     def kill(self) -> None:
         """The last resort for one that does not answer: the kernel ends its workers with it."""
@@ -100,7 +77,3 @@ class ForkServerClient:
             found.append(json.loads(data) if data else {"event": "lost"})
             self.ready |= found[-1]["event"] == "ready"
         return found
-
-    def _send(self, order: Mapping[str, object]) -> None:
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            self.socket.send(json.dumps(order).encode())

@@ -11,7 +11,6 @@ from ciuic.agent.workers.oom import MemoryWatch
 from ciuic.agent.workers.worker import Worker
 from ciuic.config import RunConfig
 from ciuic.formats.protocol.exits import WorkerExit
-from ciuic.formats.protocol.heartbeat import WorkerHeartbeat
 from ciuic.messages import Message
 from ciuic.system.installation import module_command
 
@@ -83,23 +82,6 @@ class WorkerGroup:
         return [worker for worker in self.workers.values() if worker.alive]
 
     @property
-    def exits(self) -> tuple[WorkerExit, ...]:
-        return tuple(worker.exit for worker in self.workers.values() if worker.exit)
-
-    def beats(self, now: float) -> tuple[WorkerHeartbeat, ...]:
-        """Every worker's entry in the heartbeat."""
-        self.memory.mark(now)
-        return tuple(worker.beat(now) for worker in self.workers.values())
-
-    def usual(self) -> dict[str, float]:
-        """Phase → longest wait of any worker here."""
-        longest: dict[str, float] = {}
-        for worker in self.workers.values():
-            for word, seconds in worker.usual.items():
-                longest[word] = max(seconds, longest.get(word, 0.0))
-        return longest
-
-    @property
     def descriptor(self) -> int | None:
         """The socket to wait on, None while there is no fork server."""
         return None if self._warm is None else self._warm.socket.fileno()
@@ -131,20 +113,20 @@ class WorkerGroup:
         warm = bool(self.program.entry) and not self._cold
         self.workers[worker.local_rank] = worker
         self._parent, self._descendants = self._warm, True
-        if streams is None and worker.output.errors:
-            streams = worker.output.writer, worker.output.errors.writer
-        self._warm.spawn(
-            worker.local_rank,
-            command=() if warm else command or self.program.command,
-            entry=self.program.entry,
-            environment=environment,
-            output=streams[0] if streams else worker.output.writer,
-            master=master,
-            errors=streams[1] if streams else None,
-            stdin=stdin,
-            directory=directory,
-        )
-        worker.output.close_writer()
+        pipes = worker.output
+        output, errors = streams or (pipes.writer, pipes.errors.writer if pipes.errors else None)
+        order = {
+            "order": "spawn",
+            "worker": worker.local_rank,
+            "command": () if warm else command or self.program.command,
+            "entry": self.program.entry,
+            "environment": dict(environment),
+            "errors": errors is not None,
+            "stdin": stdin is not None,
+            "directory": directory,
+        }
+        self._warm.send(order, [item for item in (output, master, errors, stdin) if item is not None])
+        pipes.close_writer()
 
     def ask_to_save(self, now: float) -> None:
         """SIGUSR1 to every worker, once."""

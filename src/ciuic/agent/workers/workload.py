@@ -1,7 +1,7 @@
 """What the agent's loop needs of the program on its node. This base class serves the built-in trainer."""
 
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ciuic.agent.heartbeat import Report
@@ -26,6 +26,15 @@ class ProgramStatus:
     unfinished: bool = False
 
 
+def longest_waits(workers: Iterable[Watched]) -> dict[str, float]:
+    """Phase → longest wait of any of these workers."""
+    longest: dict[str, float] = {}
+    for worker in workers:
+        for word, seconds in worker.usual.items():
+            longest[word] = max(seconds, longest.get(word, 0.0))
+    return longest
+
+
 class Workload:
     """The program on this node: one worker per rank, each reporting for itself. `changed`: a heartbeat is due.
 
@@ -41,7 +50,7 @@ class Workload:
 
     @property
     def exits(self) -> tuple[WorkerExit, ...]:
-        return self._group.exits
+        return tuple(worker.exit for worker in self._group.workers.values() if worker.exit)
 
     @property
     def watched(self) -> Sequence[Watched]:
@@ -96,13 +105,14 @@ class Workload:
         return False
 
     def report(self, now: float) -> Report:
-        return Report(
-            workers=self._group.beats(now), capabilities=_capabilities(self._group.workers.values())
-        )
+        self._group.memory.mark(now)
+        workers = self._group.workers.values()
+        beats = tuple(worker.beat(now) for worker in workers)
+        return Report(workers=beats, capabilities=_capabilities(workers))
 
     def usual(self) -> dict[str, float]:
         """Phase → longest wait of any worker here."""
-        return self._group.usual()
+        return longest_waits(self._group.workers.values())
 
     def end(self, *, warm_for: int = 0) -> None:
         """Kill every process of the generation; `over` tells when they are gone.
