@@ -58,7 +58,10 @@ for what in ${CIUIC_TUNE:-thp}; do
         done
         ;;
     numa) for file in "$proc/sys/kernel/numa_balancing" "$proc/sys/vm/zone_reclaim_mode"; do set_to 0 "$file"; done ;;
-    swap) set_to 10 "$proc/sys/vm/swappiness" ;;
+    swap)
+        file=$proc/sys/vm/swappiness
+        case $(value "$file") in [0-9]) ;; *) set_to 10 "$file" ;; esac # a lower value stays
+        ;;
     governor) for file in "$sys"/devices/system/cpu/cpu[0-9]*/cpufreq/scaling_governor; do set_to performance "$file"; done ;;
     *) tell "CIUIC_TUNE: $what is not known" ;;
     esac

@@ -208,6 +208,16 @@ def test_what_the_administrator_asks_for(node):
     assert (node.proc / "sys/vm/swappiness").read_text().strip() == "60"
 
 
+@pytest.mark.parametrize(("before", "during"), [("0", "0"), ("1", "1"), ("10", "10"), ("11", "10")])
+def test_the_prolog_only_lowers_swappiness(node, before, during):
+    swappiness = node.proc / "sys/vm/swappiness"
+    swappiness.write_text(f"{before}\n")
+    node.run("prolog.sh", CIUIC_TUNE="swap")
+    assert swappiness.read_text().strip() == during
+    node.run("epilog.sh")
+    assert swappiness.read_text().strip() == before
+
+
 def test_a_prolog_that_cannot_remember_changes_nothing(node):
     node.state.parent.mkdir(exist_ok=True)
     node.state.write_text("a file, not a directory")
