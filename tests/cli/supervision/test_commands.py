@@ -487,5 +487,6 @@ def test_checkpoints_of_a_program_of_ones_own_are_not_denied(harness) -> None:
     run.directory.config.write_text(
         run.directory.config.read_text().replace('foreign_glob = ""', 'foreign_glob = "model_*.pt"')
     )
-    (run.directory.path / "model_30.pt").touch()
+    for name in ("model_30.pt", "model_4.pt", "model_best.pt"):
+        (run.directory.path / name).touch()
     assert f"step 30, {run.directory.path}/model_30.pt" in harness.ciuic("checkpoints", run.id).stdout

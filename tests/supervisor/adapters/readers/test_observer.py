@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from ciuic.agent.command.checkpoints.ledger import Ledger
-from ciuic.config.sections.checkpoint import Checkpoint
 from ciuic.formats.checkpoints.manifest import Manifest, Shard, publish, retire
 from ciuic.formats.checkpoints.resume import record_check, record_resume
 from ciuic.formats.journal.replay import fold
@@ -16,7 +15,6 @@ from ciuic.formats.protocol.heartbeat import Heartbeat, HeartbeatFile, WorkerHea
 from ciuic.formats.protocol.requests import Request, RequestKind, write_request
 from ciuic.messages import Message
 from ciuic.states import AgentPhase, Cause, ControlPhase, JobState, Phase
-from ciuic.supervisor.adapters.readers.custom_script import ForeignProgram
 from ciuic.supervisor.adapters.readers.rundir import Observer
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.events import DESCRIPTIONS
@@ -24,7 +22,7 @@ from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.policy.nodes.node_exclusion import suspects
 from ciuic.supervisor.core.policy.observed_events import new_events
 from ciuic.system.files import FileLock, create_json
-from ciuic_hook.shared.saves.ledger import Kind, LedgerEntry
+from ciuic_hook.shared.saves.ledger import PATTERN, Kind, LedgerEntry
 from ciuic_hook.shared.verification.result import Check
 from tests.supervisor.core import make
 from tests.supervisor.core.world import small_config
@@ -276,19 +274,16 @@ def test_slow_beats_and_slow_looks_are_no_standstill_of_the_file_system(run, bea
     assert (found.watched_s, found.since_outage_s) == (0.0, 0.0)
 
 
-def test_what_a_program_saved_in_its_last_moment_counts_when_its_end_does(tmp_path) -> None:
-    """A file is whole once it has not changed between two looks, or once nobody is left who writes."""
-    settings, program = (
-        Checkpoint(foreign_glob="saved.*", foreign_step=r"saved\.(\d+)"),
-        ForeignProgram(tmp_path),
-    )
-    assert program.checkpoint(settings, (1, 1), written=False) is None
-    (tmp_path / "saved.81").touch()
-    assert program.checkpoint(settings, (1, 1), written=False) is None
-    (tmp_path / "saved.82").touch()
-    found = program.checkpoint(settings, (1, 1), written=True)
-    assert found is not None
-    assert found.step == 82
+def test_a_match_of_the_pattern_counts_only_when_an_agent_has_recorded_it(run) -> None:
+    """The first attempt never started, so the file is another run's."""
+    config = config_of(job={"command": ["true"]}, checkpoint={"foreign_glob": "saved.*"})
+    write_control(run, Control(attempt=2, generation=1, phase=ControlPhase.PREPARE))
+    (run.path / "saved.81").touch()
+    observer = Observer(run)
+    assert observer.poll(config, _job, 0.0).checkpoint is None
+    path = str(run.path / "saved.82")
+    Ledger(run).add(LedgerEntry(Kind.SAVED, 2, 1, training=PATTERN, path=path, step=82))
+    assert observer.poll(config, _job, 1.0).checkpoint.step == 82
 
 
 @pytest.mark.parametrize("late_s", [0, 1, 2, 4, 8])

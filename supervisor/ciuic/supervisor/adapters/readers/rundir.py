@@ -28,7 +28,7 @@ from ciuic.slurm.scheduler.platform import current
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase
 from ciuic.supervisor.adapters.lag import HeartbeatLag
 from ciuic.supervisor.adapters.readers.checkpoints import CheckpointReader, ResumeReader
-from ciuic.supervisor.adapters.readers.custom_script import ForeignProgram, written
+from ciuic.supervisor.adapters.readers.custom_script import ForeignProgram
 from ciuic.supervisor.adapters.readers.flush import FlushProgress, read_flush_results
 from ciuic.supervisor.adapters.readers.log_reader import LogReader
 from ciuic.supervisor.adapters.readers.metrics_reader import CurveReader
@@ -89,7 +89,7 @@ class Observer:
         self._usual: dict[str, float] | None = None
         self._checkpoints = CheckpointReader(run)
         self._resumes = ResumeReader(run)
-        self._foreign = ForeignProgram(run.path)
+        self._foreign = ForeignProgram()
         self._saves = SavesReader(run)
         self._curves = CurveReader(run)
         self._model = ModelFactsReader()
@@ -172,7 +172,7 @@ class Observer:
             checks=self._try(lambda: self._resumes._checked(attempt), ()),  # noqa: SLF001
             flush_idle_s=min(self._flush.idle_s(control, nodes, now), now - self._since),
             flush_results=self._try(lambda: read_flush_results(self._run, *at), {}),
-            checkpoint=self._try(lambda: self._checkpoint(config, resumes, at, nodes, exits), None),
+            checkpoint=self._try(lambda: self._checkpoint(config, resumes), None),
             resume=self._try(lambda: self._resume_facts(config, at, nodes, exited=bool(exits)), None),
             requests=tuple(self._try(lambda: read_requests(self._run), [])),
             used=self._try(lambda: highest_used(self._run), 0),
@@ -239,23 +239,10 @@ class Observer:
         pattern = CheckpointPattern(settings.foreign_glob, settings.foreign_step, base, self._run.path)
         return replace(facts, unmatched=self._saves.unmatched(pattern))
 
-    def _checkpoint(
-        self,
-        config: RunConfig,
-        resumes: dict[tuple[int, int], int],
-        at: tuple[int, int],
-        nodes: tuple[NodeSeen, ...],
-        exits: tuple[WorkerExit, ...],
-    ) -> CheckpointReading | None:
-        if not config.checkpoint.foreign_glob:
-            return self._checkpoints.poll(resumes) or self._saves.checkpoint()
-        if self._saves.entries:
+    def _checkpoint(self, config: RunConfig, resumes: dict[tuple[int, int], int]) -> CheckpointReading | None:
+        if config.checkpoint.foreign_glob:
             return self._saves.checkpoint()
-        if at <= (1, 1) and not exits and not any(seen.beat and seen.beat.workers for seen in nodes):
-            return None  # nothing has run, so whatever matches is not this run's
-        # Agents of release 0.1.0 record nothing.
-        done = written(at, nodes, exits)
-        return self._foreign.checkpoint(config.checkpoint, at, written=done, workdir=config.job.workdir)
+        return self._checkpoints.poll(resumes) or self._saves.checkpoint()
 
     def _copies(self, config: RunConfig) -> dict[Kind, Report]:
         found: dict[Kind, Report] = {}
