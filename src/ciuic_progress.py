@@ -123,7 +123,7 @@ class PageReading:
     """One look at a page. `counter` moves with every mark; `loss` is NaN until one was reported (`has_loss`).
 
     `spent`: seconds of the worker's life so far, by the word of the phase, for the phases of a step; `wait` is the part
-    that it stood in agreements waiting for other ranks, which the phases do not count.
+    that it stood in agreements waiting for other ranks, which the phases do not count. Only older copies report it.
     `save_error`: why the newest checkpoint could not be written, "" when it was, or none was due yet.
     `loss_step`: the step that `loss` belongs to; 0 if the program has not named it, -1 during a report.
     `marked_at`: the time of the last mark, on the worker's monotonic clock.
@@ -210,11 +210,6 @@ class ProgressRecord:
         """What follows is a part of its own within the phase; without a name, the phase itself goes on."""
         if self.listener is not None:
             self.listener(name or Phase.of(self._ints[_PHASE]).word)
-
-    def waited(self, nanoseconds: int) -> None:
-        """So much of the current phase was spent waiting for other ranks: not this rank's work."""
-        self._ints[_WAITED] += nanoseconds
-        self._ints[_SPENT + self._ints[_PHASE]] -= nanoseconds
 
     def started(self) -> None:
         """The worker's first word: its pid."""

@@ -93,7 +93,6 @@ def test_a_driver_that_hangs_holds_up_no_scrape_and_no_agent(tmp_path, gpus):
             "ciuic.agent.diagnostics.gpu_monitor",
             str(os.getpid()),
             "0",
-            "0",
             str(tmp_path / "run"),
             "1",
             "0",

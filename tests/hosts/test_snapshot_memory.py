@@ -150,7 +150,7 @@ def test_snapshots_stay_off_after_an_oom_kill_that_they_caused(
     kills, run = oom_kills(hosts), start(project, MIDDLE)
     status = settled(run)
     assert regime(status) == KEPT
-    (server,) = hosts.run(NODE, f"pgrep -f '[s]lurm.agent.snapshots.server .*{run.id}'").split()
+    (server,) = hosts.run(NODE, f"pgrep -f '[c]iuic.agent.snapshots.server .*{run.id}'").split()
     hosts.run(NODE, f"kill -STOP {server}")
     project.write("gate", "save")
     project.until(lambda: oom_kills(hosts) > kills, "the OOM kill", every_s=0.1)

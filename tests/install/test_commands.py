@@ -9,7 +9,6 @@ import tomllib
 
 import pytest
 
-from ciuic.agent.workers.group import Program
 from ciuic.config import load
 from ciuic.formats.layout import Root
 from ciuic.messages import code_of
@@ -156,10 +155,6 @@ def test_a_package_that_the_site_provides_is_not_missing(tmp_path, monkeypatch):
     assert code_of(missing_extra("obstore")) == "install.missing_extra"
     (tmp_path / "obstore.py").touch()
     assert missing_extra("obstore", search=[str(tmp_path)]) == ""
-
-
-def test_a_projects_trainer_module_binds_the_rendezvous_port_itself():
-    assert not Program(command=("python", "-m", "ciuic.trainer")).takes_socket
 
 
 def test_child_processes_are_started_through_module_command():

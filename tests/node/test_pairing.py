@@ -230,6 +230,18 @@ def test_when_there_is_something_to_compare(tmp_path, local, nodes, seconds, don
 
 
 @pytest.mark.quick
+def test_another_agent_reads_the_outcome_with_its_codes(tmp_path):
+    config, place = config_of(job={"nodes": 3}, node={"compare_s": 60}), AttemptDir(path=tmp_path)
+    me = Identity(node="n4", index=3, job_id="1", restart=0, host="h", local=False)
+    caller, other = (Comparison(place, config, me, {}, lambda _: None) for _ in range(2))
+    link, why = Link(interface="lo", address="127.0.0.1"), Message("agent.no_output")
+    caller.call(["n1", "n2", "n3"], hold_port(link), link)
+    caller._publish(node_comparison.Outcome(bad={"n2": why}))
+    other.poll(time.monotonic(), link, ())
+    assert {node: text.args["reason"].code for node, text in other.bad.items()} == {"n2": why.code}
+
+
+@pytest.mark.quick
 def test_an_outcome_that_cannot_be_had_holds_nothing_up(tmp_path, monkeypatch):
     """As without torch: the caller's part ends and has said nothing, and training starts."""
     monkeypatch.setattr(node_comparison, "_MODULE", "no_such_module")

@@ -147,15 +147,14 @@ def test_a_page_tells_where_the_time_went(tmp_path: Path, monkeypatch) -> None:
     for step in range(3):
         page.mark(step=step, phase=Phase.DATA)
         now_ns += 20_000_000
-        page.waited(5_000_000)
         page.mark(step=step, phase=Phase.FORWARD)
         page.enter(Phase.SAVE)
         now_ns += 10_000_000
     page.mark(step=3, phase=Phase.DATA)
     spent = page.read().spent
     assert set(spent) == {"data", "forward", "backward", "optimizer", "wait"}
-    assert spent["data"] == pytest.approx(0.045)
-    assert spent["wait"] == pytest.approx(0.015)
+    assert spent["data"] == pytest.approx(0.06)
+    assert spent["wait"] == 0.0
     assert spent["forward"] == 0.0
     assert spent["backward"] == 0.0
 
@@ -182,7 +181,6 @@ def test_every_region_of_the_page_has_a_place_of_its_own(tmp_path: Path) -> None
     page = ProgressRecord.create(tmp_path / "page", rank=3)
     for phase in Phase:
         page.mark(step=7, phase=phase, micro_step=2)
-    page.waited(5)
     page.report(loss=1.5, tokens=9)
     page.report_save("文" * 500)
     page.exception("RuntimeError", "x" * 3000)

@@ -61,9 +61,9 @@ def unheard(answer: Answer | None) -> bool:
 
 
 @contextlib.contextmanager
-def telling(say: Callable[[str], object], text: str, after_s: float = TELL_S) -> Iterator[None]:
+def telling(say: Callable[[str], object], text: str) -> Iterator[None]:
     """While this lasts longer than people take for a command that works, say why."""
-    timer = threading.Timer(after_s, say, [text])
+    timer = threading.Timer(TELL_S, say, [text])
     timer.daemon = True
     timer.start()
     try:

@@ -147,7 +147,7 @@ class CustomScript(Workload):
             return
         with contained("the search for ssh"):
             if job.script and starts_work_through_ssh(read_script(self._run)):
-                self._watch.expect_remote_work()
+                self._watch.remote.in_script = True
         resume = prepare_resume(self._run, self._config, self._attempt, generation)
         if resume.refusal:  # only if the first node, which refuses before the start, has left
             raise ValueError(resume.refusal)
@@ -158,7 +158,7 @@ class CustomScript(Workload):
             resume = replace(resume, environment={**resume.environment, **counted})
         self._relay.poll(now, generation, running=True)
         if warm is not None:
-            self._watch.await_ranks(warm.offer[0])
+            self._watch.awaited = warm.offer[0]
             self._continue(launch, self._watch, now)
             warm.start(launch.node, self._environment(launch, place_of(launch, 0)) | dict(resume.environment))
             return

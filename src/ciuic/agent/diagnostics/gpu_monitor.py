@@ -1,8 +1,8 @@
 """Reports the Xid events and health figures of the job's GPUs, in a process of its own: NVML can hang or crash.
 
-    python -P -m ciuic.agent.diagnostics.gpu_monitor AGENT_PID REQUEST_FD DEVICES [ARGUMENTS_OF_THE_EXPORTER]
+    python -P -m ciuic.agent.diagnostics.gpu_monitor AGENT_PID DEVICES [ARGUMENTS_OF_THE_EXPORTER]
 
-DEVICES has the form of CUDA_VISIBLE_DEVICES. Each byte on REQUEST_FD asks for a sample at once. Each line on stdout
+DEVICES has the form of CUDA_VISIBLE_DEVICES. Each byte on stdin asks for a sample at once. Each line on stdout
 is a JSON object:
 
     {"gpus": [...], "requests": N}      a sample, begun after the Nth request
@@ -84,16 +84,16 @@ def _export(arguments: Sequence[str], names: str) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     """Report until the agent ends."""
-    agent, requests, names = int(arguments[0]), int(arguments[1]), arguments[2]
+    agent, names, exporter = int(arguments[0]), arguments[1], arguments[2:]
     die_with_parent(agent)
     import pynvml  # noqa: PLC0415 - only this process needs it
 
-    if arguments[3:]:
-        threading.Thread(target=_export, args=(arguments[3:], names), daemon=True).start()
+    if exporter:
+        threading.Thread(target=_export, args=(exporter, names), daemon=True).start()
     served, wait_s, indexes = 0, 0.0, None
     while True:
-        if select.select([requests], [], [], wait_s)[0]:
-            if not (asked := os.read(requests, 4096)):
+        if select.select([sys.stdin], [], [], wait_s)[0]:
+            if not (asked := os.read(sys.stdin.fileno(), 4096)):
                 return 0
             served += len(asked)
         wait_s = _PERIOD_S

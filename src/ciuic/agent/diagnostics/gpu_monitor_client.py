@@ -101,7 +101,7 @@ class GpuMonitor:
             child.end()
 
     def _start(self, now: float) -> None:
-        arguments = (os.getpid(), 0, self._devices, *self._exporter)
+        arguments = (os.getpid(), self._devices, *self._exporter)
         try:
             self._child = Child(
                 module_command("ciuic.agent.diagnostics.gpu_monitor", *arguments), errors=True

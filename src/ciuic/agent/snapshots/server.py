@@ -1,6 +1,6 @@
-"""The snapshot server: `python -m ciuic.agent.snapshots.server AGENT_PID LISTENER COMMANDS SETTINGS`.
+"""The snapshot server: `python -m ciuic.agent.snapshots.server AGENT_PID LISTENER SETTINGS`.
 
-LISTENER and COMMANDS are descriptors. It reads the agent's commands and prints its own state, both as JSON lines.
+LISTENER is a descriptor. The server reads the agent's commands from stdin and prints its own state, both as JSON lines.
 """
 
 import contextlib
@@ -178,11 +178,11 @@ def main(arguments: Sequence[str]) -> None:
     """Until the agent is gone. Slurm's signals to the job are for the agent to act on."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    agent, listener, commands = map(int, arguments[:3])
+    agent, listener = map(int, arguments[:2])
     die_with_parent(agent)
-    server = Server(Settings(**json.loads(arguments[3])))
+    server = Server(Settings(**json.loads(arguments[2])))
     server.start(socket.socket(fileno=listener))
-    for line in os.fdopen(commands, "rb"):
+    for line in sys.stdin.buffer:
         server.obey(json.loads(line))
     os._exit(0)  # without waiting for threads
 

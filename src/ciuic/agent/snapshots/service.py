@@ -79,7 +79,7 @@ def requested_bytes(environment: Mapping[str, str]) -> int:
 def start_server(settings: Settings, address: str, waiting: socket.socket | None = None) -> Child:
     """Workers can connect to `address`, an abstract Unix socket, at once. `waiting`: it listens there already."""
     with waiting or _listen(address) as listener:
-        arguments = (os.getpid(), listener.fileno(), 0, json.dumps(asdict(settings)))
+        arguments = (os.getpid(), listener.fileno(), json.dumps(asdict(settings)))
         command = module_command("ciuic.agent.snapshots.server", *arguments)
         return Child(command, keep=[listener.fileno()], errors=True)
 

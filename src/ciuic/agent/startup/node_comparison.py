@@ -138,12 +138,7 @@ class Comparison:
                 self._call, self._began_at = call, now
                 self._begin(call, link)
             if self._call is not None and (told := files.read_json(self._place.compared)) is not None:
-                self._obey(
-                    Outcome(
-                        bad=restore_codes(told.get("coded_bad", told["bad"])),
-                        said=tuple(restore_codes(told)["said"]),
-                    )
-                )
+                self._obey(Outcome(bad=restore_codes(told["bad"]), said=tuple(restore_codes(told)["said"])))
         except (OSError, ValueError, KeyError, TypeError) as error:  # also a program that cannot be started
             self._end(Message("agent.comparison_failed", source=type(error).__name__, error=error))
 
@@ -181,9 +176,7 @@ class Comparison:
                 self._tell(Message("agent.comparison_output", output=said["said"]))
 
     def _publish(self, outcome: Outcome) -> None:
-        self._write(
-            self._place.compared, {**with_codes(asdict(outcome)), "coded_bad": with_codes(outcome.bad)}
-        )
+        self._write(self._place.compared, with_codes({"bad": with_codes(outcome.bad), "said": outcome.said}))
         self._obey(outcome)
 
     def _write(self, path: Path, value: dict[str, Any]) -> None:

@@ -25,11 +25,6 @@ class Program:
     entry: str = ""
     preload: str = ""
 
-    @property
-    def takes_socket(self) -> bool:
-        """Whether rank 0 is our trainer, which takes over the listening socket that we hold for it."""
-        return list(self.command) == module_command("ciuic.trainer")
-
 
 def program_of(config: RunConfig) -> Program:
     """The program in [job]: ciuic's trainer unless a command is given. The trainer is known by name only."""

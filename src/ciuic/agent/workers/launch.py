@@ -76,21 +76,17 @@ def told_of(cpus: Sequence[str]) -> str:
 
 
 def start_workers(group: WorkerGroup, launch: Launch, listener: socket.socket | None, now: float) -> None:
-    """Start all of them. Rank 0 takes over the listening socket, or finds its port free."""
-    heads = launch.go.members[0] == launch.node
-    hand_over = heads and group.program.takes_socket and listener is not None
-    if listener is not None and not hand_over:
-        listener.close()  # right before the start: rank 0 of a program that binds the port itself needs it free
-    if hand_over and listener is not None:
+    """Start the built-in trainer's ranks. Rank 0 takes over the listening socket."""
+    if listener is not None and launch.go.members[0] == launch.node:
         listener.listen(_BACKLOG)
     for local_rank in range(launch.ranks_per_node):
         place = place_of(launch, local_rank)
         output = WorkerOutput(launch.log, launch.go.generation, place.rank)
         worker = new_worker(Path(place.page), output, rank=place.rank, local_rank=local_rank, now=now)
         environment = worker_environment(group.environment, place, launch.control, launch.link)
-        master = listener.fileno() if hand_over and listener is not None and place.rank == 0 else None
+        master = listener.fileno() if listener is not None and place.rank == 0 else None
         group.start(worker, environment, master=master)
-    if hand_over and listener is not None:
+    if listener is not None:
         listener.close()  # the worker's copy lives: it must close with rank 0, not with us
 
 

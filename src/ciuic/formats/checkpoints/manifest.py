@@ -292,9 +292,6 @@ class Bounds:
     min_step: int = 0
     max_step: int = -1
 
-    def allow(self, step: int) -> bool:
-        return step >= self.min_step and (self.max_step < 0 or step <= self.max_step)
-
 
 def candidates(
     run: RunDir,

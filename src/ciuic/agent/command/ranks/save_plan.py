@@ -1,6 +1,6 @@
 """Whom to signal for a save, how long to wait, and when to give up. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 UNPROMISED_S = 120.0  # for a program that catches the signal, which does not prove that it will exit
@@ -40,12 +40,6 @@ class SaveSignals:
         self.signalled[pid] = now
         if exits_with_zero:
             self.exit_saved.add(pid)
-
-    def give_up(self, pids: Iterable[int]) -> None:
-        self.deaf.update(pids)
-
-    def restart_waits(self, now: float) -> None:
-        self.signalled = dict.fromkeys(self.signalled, now)
 
 
 def plan_save(savers: Sequence[Saver], *, failed: bool, peer_unsaved: bool) -> SavePlan:

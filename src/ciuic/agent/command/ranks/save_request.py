@@ -87,7 +87,7 @@ class SaveRequest:
         for pid in plan.signal:
             self._signal(pid, now)
         if not state.failed:
-            self._signals.give_up(
+            self._signals.deaf.update(
                 pid for pid, one in savers.items() if pid and not (one.listens or one.starting)
             )
         if plan.over and not (watch.launched and watch.unsettled) and not self.writing(now):
@@ -135,7 +135,7 @@ class SaveRequest:
         """Under a launcher the agent kills the rest when it leaves, because other nodes may still be saving."""
         watch = self._watch
         if not watch.state.failed:
-            self._signals.give_up(savers)
+            self._signals.deaf.update(savers)
         if broken or not watch.launched:
             watch.apply(Event.END_REQUIRED)
         if watch.launched and not watch.state.failed:

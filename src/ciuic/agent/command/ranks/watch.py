@@ -116,12 +116,6 @@ class ScriptWatch:
         self.commands.append(worker)
         self._environments[worker.local_rank] = environment
 
-    def await_ranks(self, count: int) -> None:
-        self.awaited = count
-
-    def expect_remote_work(self) -> None:
-        self.remote.in_script = True
-
     def apply(self, event: AnyEvent) -> None:
         self.state = transition(self.state, event)
 
@@ -248,7 +242,7 @@ class ScriptWatch:
         """The agent has not run for a while, and the job may have been suspended with it."""
         self.survey.reset_after_suspension()
         self._output.written_at = now
-        self.signals.restart_waits(now)
+        self.signals.signalled = dict.fromkeys(self.signals.signalled, now)
 
     def close(self) -> None:
         self._read_batch_output()
