@@ -1,7 +1,6 @@
 """A copier or a restore that is killed anywhere: no copy is lost, none is half, and the next one goes on."""
 
 import shutil
-import time
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from ciuic.formats.layout import RunDir, checkpoint_name
 from ciuic.replicas.fetch import examine
 from ciuic.replicas.store import Store
 from ciuic.replicas.target import Kind, open_store
-from ciuic.supervisor.replication.copier import Clocks, Copier
+from ciuic.supervisor.replication.copier import Copier
 from tests import crash
 from tests.forks import Forks
 from tests.matrix import cases
@@ -24,7 +23,6 @@ from tests.replicas.make import make_checkpoint, make_run
 from tests.storage import CREDENTIALS
 
 SCRIPT = Path(__file__).with_name("killed.py")
-CLOCKS = Clocks(utc=time.time, monotonic=time.monotonic, wait=time.sleep)
 SIZES = (500, 600)
 # What a store's requests go through runs in threads, which wake each other by writes: files' changes alone count then.
 IN_ORDER, BESIDE_THREADS = {}, {"threads": False, "kinds": crash.CHANGES}
@@ -32,7 +30,7 @@ IN_ORDER, BESIDE_THREADS = {}, {"threads": False, "kinds": crash.CHANGES}
 
 def copied(run: RunDir, kind: Kind) -> bool:
     """An undisturbed turn, in this process."""
-    return Copier(run, kind, read_resolved(run.config), CLOCKS, lambda: None).turn(CREDENTIALS)
+    return Copier(run, kind, read_resolved(run.config), lambda: None).turn(CREDENTIALS)
 
 
 def store_of(run: RunDir, kind: Kind) -> Store:

@@ -5,6 +5,7 @@ import shutil
 import threading
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -59,10 +60,11 @@ def newest(run: RunDir):
     return next(found)
 
 
-def send(run: RunDir, place: Store, *, guard=lambda: None, moved=lambda _: None) -> Sender:
-    sender = Sender(store=place, pace=NO_PACE, guard=guard, moved=moved)
-    sender.send(newest(run))
-    return sender
+def send(run: RunDir, place: Store, *, guard=lambda: None, moved=lambda _: None) -> int:
+    """The number of pieces written."""
+    with mock.patch.object(place, "write", wraps=place.write) as write:
+        Sender(store=place, pace=NO_PACE, guard=guard, moved=moved).send(newest(run))
+    return len(write.call_args_list)
 
 
 def back(run: RunDir, name: str, place: Store, moved=lambda _: None):
@@ -74,7 +76,7 @@ def test_there_and_back(run, place) -> None:
     before = {
         path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()
     }
-    assert send(run, place).sent == 1 + 5 + 1 + 1
+    assert send(run, place) == 1 + 5 + 1 + 1
     assert examine(place, directory.name, deep=True).valid
     shutil.rmtree(directory)
     found = back(run, directory.name, place)
@@ -83,7 +85,7 @@ def test_there_and_back(run, place) -> None:
         path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()
     }
     assert after == before
-    assert send(run, place).sent == 0  # and it is known to be there
+    assert send(run, place) == 0  # and it is known to be there
 
 
 def test_only_what_is_wrong_comes_back(run, place) -> None:
@@ -134,7 +136,7 @@ def test_an_interrupted_copy_does_not_exist_and_goes_on(run, place) -> None:
     with pytest.raises(KeyboardInterrupt):
         send(run, place, moved=stop)
     assert "no manifest" in examine(place, directory.name, deep=False).reason
-    assert send(run, place).sent <= 7 - 3
+    assert send(run, place) <= 7 - 3
     assert examine(place, directory.name, deep=True).valid
 
 

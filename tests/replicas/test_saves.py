@@ -3,7 +3,6 @@
 import os
 import secrets
 import shutil
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from ciuic.replicas.store import Trouble, pieces
 from ciuic.replicas.target import Kind, open_store
 from ciuic.supervisor.adapters.copiers import LastCopies
 from ciuic.supervisor.adapters.readers.saves import SavesReader
-from ciuic.supervisor.replication.copier import Clocks, Copier
+from ciuic.supervisor.replication.copier import Copier
 from ciuic_hook.shared.saves.ledger import Kind as Said
 from ciuic_hook.shared.saves.ledger import LedgerEntry, doubt_entry, newest
 from ciuic_hook.shared.saves.protection import Protection, stamps
@@ -69,8 +68,7 @@ class Script:
         return save
 
     def copy(self) -> bool:
-        clocks = Clocks(utc=time.time, monotonic=time.monotonic, wait=time.sleep)
-        return Copier(self.run, self.kind, self.config, clocks, lambda: None).turn()
+        return Copier(self.run, self.kind, self.config, lambda: None).turn()
 
     def lose(self) -> None:
         shutil.rmtree(self.out)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import StrEnum
 from typing import Annotated
 
 import typer
@@ -11,6 +12,13 @@ from ciuic.messages.language import set_language
 from ciuic.states import ExitCode
 from ciuic.system.errors import plainly
 from ciuic.system.installation import missing_extra
+
+
+class Executor(StrEnum):
+    """Values of `job.executor`."""
+
+    LOCAL = "local"
+    SLURM = "slurm"
 
 
 def _known(context: typer.Context, value: str) -> str:

@@ -160,14 +160,16 @@ def _closed_port() -> int:
         return sock.getsockname()[1]
 
 
-def test_whatever_goes_wrong_the_key_shows_nowhere(robot, caplog, capfd) -> None:
+def test_whatever_goes_wrong_the_key_shows_nowhere(robot, caplog, capfd, monkeypatch) -> None:
     caplog.set_level(logging.DEBUG)
     sender = wecom(robot)
     robot.script(
         Answer(status=500), Answer(body=b"<html>"), Answer(body=b'{"errcode": true}'), Answer(hang_s=30)
     )
     answers = [sender.send(letter()) for _ in range(3)]
-    answers.append(sender.send(letter(), timeout_s=0.3))
+    with monkeypatch.context() as patch:
+        patch.setattr("ciuic.supervisor.notify.http.TIMEOUT_S", 0.3)
+        answers.append(sender.send(letter()))
     robot.script(Answer(body=f'{{"errcode": 93000, "errmsg": "bad key {robot.key}"}}'.encode()))
     answers.append(sender.send(letter()))
     answers.append(wecom(robot, base_url=f"http://127.0.0.1:{_closed_port()}").send(letter()))

@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Sequence
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,7 +11,7 @@ import typer
 
 from ciuic.cli.launch.follow import Follow, Followed, MasterAddress, NodeRank, RunId
 from ciuic.cli.launch.options import DryRun, Overrides, RootPath
-from ciuic.cli.options import Lang, echo
+from ciuic.cli.options import Executor, Lang, echo
 from ciuic.config.executors import executor_named, executor_of
 from ciuic.messages import Message
 from ciuic.system.errors import located, warning
@@ -23,13 +22,6 @@ if TYPE_CHECKING:
 
 _DESCRIPTOR = re.compile(r"(?:[\w.-]+=)?/(?:dev|proc/self)/fd/(?:[3-9]|\d\d+)")  # as a shell makes of `<(…)`
 _SOURCE = "ciuic run"
-
-
-class Executor(StrEnum):
-    """Values of `job.executor`."""
-
-    LOCAL = "local"
-    SLURM = "slurm"
 
 
 def run(  # noqa: PLR0913 - each is an option of the command

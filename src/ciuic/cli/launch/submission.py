@@ -4,7 +4,6 @@ import errno
 import os
 import shlex
 import shutil
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -36,6 +35,7 @@ from ciuic.slurm.submission.platforms import Position
 from ciuic.slurm.submission.request import build_request
 from ciuic.slurm.submission.submit import local_dry_run, render_dry_run
 from ciuic.states import ExitCode
+from ciuic.supervisor.view.labels import command_name
 from ciuic.system import files, nfs
 from ciuic.system.errors import plainly
 from ciuic.system.installation import TRAINER_MODULES
@@ -192,7 +192,7 @@ def _report(outcome: Outcome, config: RunConfig, *, follow: bool = False) -> Non
         _name_secrets(config)
     for doubt in () if outcome.problem or not config.metadata.watched else restart_warnings(config):
         echo(doubt, err=True)
-    program = "ciuic" if shutil.which("ciuic") else str(Path(sys.executable).with_name("ciuic"))
+    program = command_name()
     if not (supervised or starts_one):
         command = shlex.join([program, "supervise", "--root", str(run.path.parent)])
         echo(Message("run_command.no_supervisor", command=command), err=True)

@@ -57,7 +57,6 @@ class HttpRequest:
     headers: Mapping[str, str] = field(default_factory=dict)
     proxy: str = ""
     secrets: tuple[str, ...] = ()
-    timeout_s: float = TIMEOUT_S
 
 
 def scrub(text: str, secrets: tuple[str, ...]) -> str:
@@ -100,12 +99,12 @@ def _exchange(call: HttpRequest) -> tuple[int, bytes]:
             params=dict(call.params),
             json=call.body,
             headers=dict(call.headers),
-            timeout=call.timeout_s,
+            timeout=TIMEOUT_S,
             proxies=proxies,
             allow_redirects=False,  # the key goes nowhere else
             stream=True,
         ) as response:
-            return response.status_code, _read(response, time.monotonic() + call.timeout_s)
+            return response.status_code, _read(response, time.monotonic() + TIMEOUT_S)
 
 
 def _read(response: requests.Response, deadline: float) -> bytes:

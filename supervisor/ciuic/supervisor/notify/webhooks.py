@@ -21,7 +21,6 @@ from ciuic.supervisor.core.messages.truncate import truncation_note
 from ciuic.supervisor.notify.apprise import notify
 from ciuic.supervisor.notify.http import (
     HIDDEN,
-    TIMEOUT_S,
     AlertText,
     Answer,
     HttpRequest,
@@ -61,7 +60,7 @@ class Webhook(ABC):
         """The key itself, "" when the variable holds none."""
 
     @abstractmethod
-    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText) -> Answer:
         """One message, cut to the published limit. Never raises for what a network can do."""
 
     @property
@@ -83,15 +82,8 @@ class Webhook(ABC):
         keep = not own or self.receiver.base_url != default
         return (self.receiver.base_url if keep else f"{parts.scheme}://{parts.netloc}").rstrip("/")
 
-    def _call(self, url: str, body: Mapping[str, Any], timeout_s: float, **more: Any) -> HttpRequest:
-        return HttpRequest(
-            url=url,
-            body=body,
-            proxy=self.receiver.proxy,
-            secrets=self.secrets,
-            timeout_s=timeout_s,
-            **more,
-        )
+    def _call(self, url: str, body: Mapping[str, Any], **more: Any) -> HttpRequest:
+        return HttpRequest(url=url, body=body, proxy=self.receiver.proxy, secrets=self.secrets, **more)
 
     def _cut(self, text: str) -> str:
         safe, keyword = without_mentions(text), self.receiver.keyword
@@ -105,7 +97,7 @@ class WeComWebhook(Webhook):
     def _key(self) -> str:
         return _from_query(self._value, "key")
 
-    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText) -> Answer:
         content: dict[str, Any] = {"content": self._cut(alert_text.text)}
         if alert_text.mentions:
             content["mentioned_list"] = list(alert_text.mentions)
@@ -113,9 +105,7 @@ class WeComWebhook(Webhook):
             content["mentioned_mobile_list"] = phones
         url = f"{self._base()}/cgi-bin/webhook/send"
         body = {"msgtype": "text", "text": content}
-        return send(
-            self._call(url, body, timeout_s, params={"key": self._key}), _errcode("errcode", "errmsg")
-        )
+        return send(self._call(url, body, params={"key": self._key}), _errcode("errcode", "errmsg"))
 
 
 class FeishuWebhook(Webhook):
@@ -127,7 +117,7 @@ class FeishuWebhook(Webhook):
             return _plain(self._value)
         return urlsplit(self._value).path.rpartition("/hook/")[2].strip("/")
 
-    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText) -> Answer:
         names = {"@all": "all"}
         marks = "".join(f'<at user_id="{names.get(name, name)}"></at>' for name in alert_text.mentions)
         body: dict[str, Any] = {"msg_type": "text", "content": {"text": self._cut(alert_text.text) + marks}}
@@ -136,7 +126,7 @@ class FeishuWebhook(Webhook):
             digest = hmac.new(f"{stamp}\n{self._secret}".encode(), b"", hashlib.sha256).digest()
             body |= {"timestamp": stamp, "sign": base64.b64encode(digest).decode()}
         url = f"{self._base()}/open-apis/bot/v2/hook/{self._key}"
-        return send(self._call(url, body, timeout_s), _errcode("code", "msg"))
+        return send(self._call(url, body), _errcode("code", "msg"))
 
 
 class DingTalkWebhook(Webhook):
@@ -146,7 +136,7 @@ class DingTalkWebhook(Webhook):
     def _key(self) -> str:
         return _from_query(self._value, "access_token")
 
-    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText) -> Answer:
         people = [name for name in alert_text.mentions if name != "@all"]
         # A person is only mentioned whose mark stands in the text.
         marks = "".join(f" @{name}" for name in people)
@@ -165,7 +155,7 @@ class DingTalkWebhook(Webhook):
             digest = hmac.new(self._secret.encode(), f"{stamp}\n{self._secret}".encode(), hashlib.sha256)
             params |= {"timestamp": stamp, "sign": base64.b64encode(digest.digest()).decode()}
         url = f"{self._base()}/robot/send"
-        answer = send(self._call(url, body, timeout_s, params=params), _errcode("errcode", "errmsg"))
+        answer = send(self._call(url, body, params=params), _errcode("errcode", "errmsg"))
         if answer.errcode == DINGTALK_QUOTA:
             return replace(answer, reason=join([Message("notify.dingtalk_quota"), answer.reason], "colon"))
         return answer
@@ -178,7 +168,7 @@ class GenericWebhook(Webhook):
     def _key(self) -> str:
         return self._value if self._value.startswith(("http://", "https://")) else ""
 
-    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
+    def send(self, alert_text: AlertText) -> Answer:
         body = {
             "version": 1,
             "source": "ciuic",
@@ -190,7 +180,7 @@ class GenericWebhook(Webhook):
             "maybe_duplicate": alert_text.maybe_duplicate,
         }
         headers = {"Authorization": f"Bearer {self._secret}"} if self._secret else {}
-        return send(self._call(self._key, body, timeout_s, headers=headers), by_status)
+        return send(self._call(self._key, body, headers=headers), by_status)
 
 
 class _AppriseWebhook(Webhook):
@@ -205,8 +195,7 @@ class _AppriseWebhook(Webhook):
     def problem(self) -> str:
         return super().problem or missing_extra("apprise")
 
-    def send(self, alert_text: AlertText, timeout_s: float = TIMEOUT_S) -> Answer:
-        del timeout_s  # the URL's own `cto` and `rto` apply
+    def send(self, alert_text: AlertText) -> Answer:
         return notify(self._key, self._cut(alert_text.text), alert_text.severity)
 
 

@@ -6,23 +6,21 @@ It ends when the process PARENT, which started it, ends; 0: when it is done.
 import contextlib
 import ctypes
 import os
-import signal
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from ciuic.agent.workers.fork_server import die_with_parent
 from ciuic.config import ConfigError, read_resolved
 from ciuic.formats.layout import RunDir
 from ciuic.formats.run_id import supervisor_root
 from ciuic.replicas.report import lock_path
 from ciuic.replicas.target import Kind
-from ciuic.supervisor.replication.copier import Clocks, Copier
+from ciuic.supervisor.replication.copier import Copier
 from ciuic.system.files import FileLock
 
 BUSY = 75
 """Exit code: another copier of this run and kind is at work."""
-_PR_SET_PDEATHSIG = 1
 _IOPRIO_SET = 251  # x86-64's number of the call; elsewhere the process keeps its priority
 _IDLE_CLASS = 3 << 13
 
@@ -52,21 +50,17 @@ def main(arguments: Sequence[str]) -> int:
     except ConfigError as error:
         sys.stderr.write(f"copier: {error}\n")
         return 1
-    clocks = Clocks(utc=time.time, monotonic=time.monotonic, wait=time.sleep)
-    return 0 if Copier(run, kind, config, clocks, guard).turn() else 1
+    return 0 if Copier(run, kind, config, guard).turn() else 1
 
 
 def _stay_in_the_background(parent: int) -> None:
     """Lowest priority for processor and disk; an end with the supervisor, whose next one starts afresh."""
-    libc = ctypes.CDLL(None, use_errno=True)
     if parent:
-        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:
-            os._exit(BUSY)
+        die_with_parent(parent)
     with contextlib.suppress(OSError):
         os.nice(19)
     if os.uname().machine == "x86_64":
-        libc.syscall(_IOPRIO_SET, 1, 0, _IDLE_CLASS)
+        ctypes.CDLL(None).syscall(_IOPRIO_SET, 1, 0, _IDLE_CLASS)
 
 
 if __name__ == "__main__":

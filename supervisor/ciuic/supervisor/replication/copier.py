@@ -1,8 +1,9 @@
 """One turn of the copier: the newest checkpoint to its place, old copies away, and a report of how it went."""
 
 import os
+import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from ciuic.config import RunConfig
 from ciuic.formats.checkpoints import manifest
@@ -26,25 +27,14 @@ _ANY = (1 << 62, 0)  # later than every generation
 _SAY_S = 1.0  # between two reports of progress
 
 
-@dataclass(frozen=True, kw_only=True)
-class Clocks:
-    """UTC seconds for the report, a clock that only goes on for the pace, and waiting."""
-
-    utc: Callable[[], float]
-    monotonic: Callable[[], float]
-    wait: Callable[[float], object]
-
-
 class Copier:
     """Replicates one run's newest checkpoint to one kind of store, then prunes. The caller holds the lock."""
 
-    def __init__(
-        self, run: RunDir, kind: Kind, config: RunConfig, clocks: Clocks, guard: Callable[[], None]
-    ) -> None:
+    def __init__(self, run: RunDir, kind: Kind, config: RunConfig, guard: Callable[[], None]) -> None:
         self._run, self._kind, self._config = run, kind, config
         self._settings = settings_of(config, kind)
-        self._clocks, self._guard = clocks, guard
-        self._said_at = clocks.monotonic()
+        self._guard = guard
+        self._said_at = time.monotonic()
         self._report = _last_report(run, kind)
 
     def turn(self, environment: Mapping[str, str] = os.environ) -> bool:
@@ -62,7 +52,7 @@ class Copier:
             if stamp:
                 self._say(stamp=stamp)
             return True
-        self._say(behind_since=self._report.behind_since or self._clocks.utc())
+        self._say(behind_since=self._report.behind_since or time.time())
         try:
             store = open_store(self._config, self._kind, unique_name(self._run.path), environment)
             if isinstance(store, FolderStore) and self._report.newest and self._report.where == store.where:
@@ -76,7 +66,7 @@ class Copier:
         self._say(
             newest=_mark(sent),
             stamp=stamp,
-            copied_at=self._clocks.utc(),
+            copied_at=time.time(),
             was_behind_since=self._report.behind_since,
             behind_since=0.0,
             trouble=None,
@@ -101,7 +91,7 @@ class Copier:
 
     def _sender(self, store: Store) -> Sender:
         rate = self._settings.bandwidth_mb_s * 1e6
-        pace = Pace(rate, clock=self._clocks.monotonic, wait=self._clocks.wait)
+        pace = Pace(rate, clock=time.monotonic, wait=time.sleep)
         return Sender(store=store, pace=pace, guard=self._guard, moved=self._moved)
 
     def _tidy(self, store: Store, source: Checkpoint | LedgerEntry) -> bool:
@@ -125,18 +115,18 @@ class Copier:
         return True
 
     def _failed(self, trouble: Trouble, text: str) -> bool:
-        tries, now = self._report.tries + 1, self._clocks.utc()
+        tries, now = self._report.tries + 1, time.time()
         self._say(trouble=trouble, text=text, tries=tries, tried_at=now, sending="")
         return False
 
     def _moved(self, size: int) -> None:
         self._report = replace(self._report, sent=self._report.sent + size)
-        if self._clocks.monotonic() - self._said_at >= _SAY_S:
+        if time.monotonic() - self._said_at >= _SAY_S:
             self._say()
 
     def _say(self, **changes: object) -> None:
         self._report = replace(self._report, **changes)  # type: ignore[arg-type]
-        self._said_at = self._clocks.monotonic()
+        self._said_at = time.monotonic()
         write_report(self._run, self._kind, self._report)
 
 

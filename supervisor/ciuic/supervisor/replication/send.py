@@ -1,7 +1,7 @@
 """Sending one checkpoint: pieces, then a look at what arrived, then the manifest. Removing: the other way round."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import xxhash
 
@@ -25,7 +25,6 @@ class Sender:
     pace: Pace
     guard: Callable[[], None]
     moved: Callable[[int], None]
-    sent: int = field(default=0, init=False)  # pieces that were not there yet
 
     def send(self, source: Checkpoint, name: str = "") -> None:
         """Make the copy exist, complete and compared. What is there and right is not sent again.
@@ -57,16 +56,14 @@ class Sender:
         self.store.publish(name, data)
 
     def _send(self, source: Checkpoint, name: str, shard: Shard, held: Held) -> None:
-        def put(item: tuple[Piece, bytes]) -> bool:
+        def put(item: tuple[Piece, bytes]) -> None:
             piece, data = item
             if held.has(piece, data):
-                return False
+                return
             self.pace.take(piece.size)
             self.store.write(name, piece, data)
-            return True
 
-        for (piece, _), new in ahead(self.store.workers, put, _contents(source, shard)):
-            self.sent += new
+        for (piece, _), _ in ahead(self.store.workers, put, _contents(source, shard)):
             self.moved(piece.size)
 
 

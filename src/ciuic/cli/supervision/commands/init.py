@@ -1,24 +1,16 @@
 """`ciuic init`: write a starter recipe."""
 
 import shlex
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from ciuic.cli.options import Lang, exit_on
+from ciuic.cli.options import Executor, Lang, exit_on
 from ciuic.messages import localize, text
 from ciuic.system.installation import TRAINER_MODULES, missing_extra
 
 _DEFAULT = Path("ciuic.toml")
-
-
-class Executor(StrEnum):
-    """Values of `job.executor`."""
-
-    LOCAL = "local"
-    SLURM = "slurm"
 
 
 def init(
