@@ -8,7 +8,9 @@ from ciuic.agent import containment
 from ciuic.agent.child import Child
 from ciuic.agent.command.sbatch.output import streams
 from ciuic.agent.workers.output import NodeLog, WorkerOutput
+from ciuic.formats.layout import RunDir
 from ciuic.formats.spool import Redirection
+from ciuic.slurm.sbatch import job_output
 from ciuic.system.masking import mask_lines, masker
 from tests.waiting import wait_for
 
@@ -99,3 +101,10 @@ def test_the_last_words_of_a_helper_are_cut_before_a_secret():
     wait_for(lambda: child.reports() or "abc" in child.last_words, what="its last words")
     child.end()
     assert child.last_words == words
+
+
+def test_the_end_of_a_jobs_output_begins_with_a_whole_line(tmp_path):
+    place = RunDir(path=tmp_path).attempt(1)
+    place.submission.mkdir(parents=True)
+    (place.submission / "7_0_log.out").write_text(SECRET + "\nlast".rjust(job_output._TAIL - 16, "."))
+    assert job_output.launch_lines(place) == ["last"]

@@ -31,8 +31,9 @@ def launch_lines(place: AttemptDir, task: int = 0) -> list[str]:
 
 def _tail(path: Path, offset: int = 0) -> list[str]:
     with path.open("rb") as file:
-        file.seek(max(offset, os.fstat(file.fileno()).st_size - _TAIL))
-        return file.read(_TAIL).decode(errors="replace").splitlines()
+        cut = file.seek(max(offset, os.fstat(file.fileno()).st_size - _TAIL)) > offset
+        # The rest of a cut line may be the rest of a secret, which masking would not recognize.
+        return file.read(_TAIL).decode(errors="replace").splitlines()[cut:]
 
 
 def _pointer(place: AttemptDir) -> Path:

@@ -13,6 +13,7 @@ from ciuic.config import RunConfig
 from ciuic.config.sections.job import Job
 from ciuic.formats.layout import RunDir
 from ciuic.messages import Message
+from ciuic.slurm.sbatch.job_output import launch_lines
 from ciuic.slurm.sbatch.request import batch_script
 from ciuic.slurm.sbatch.spares import MEMBERS
 from ciuic.slurm.scheduler import squeue
@@ -201,4 +202,6 @@ def start_step(
         raise subprocess.TimeoutExpired(command, config.supervisor.submit_timeout_s)  # it may still start
     if run.attempt(attempt).claim.exists():
         return {"job_id": _steps.unknown_id(allocation.job_id)}
-    return {"error": log.read_text(errors="replace")[-1000:].strip() or Message("submit.no_output")}
+    return {
+        "error": "\n".join(launch_lines(run.attempt(attempt))[-10:]).strip() or Message("submit.no_output")
+    }
