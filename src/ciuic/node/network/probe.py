@@ -4,11 +4,10 @@ One node runs a `Sink` on the address in question, the other one sends from its 
 """
 
 import contextlib
+import selectors
 import socket
-import socketserver
 import threading
 import time
-import weakref
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -32,62 +31,71 @@ class Measured:
     problem: str = ""
 
 
-class _Counter(socketserver.BaseRequestHandler):
-    """Reads one stream. At its end, the count goes back: only that shows that all of it arrived."""
-
-    server: "_Server"
-
-    def handle(self) -> None:
-        count = 0
-        with contextlib.suppress(OSError):
-            while received := self.request.recv_into(self.server.discarded):
-                count += received
-            self.request.sendall(count.to_bytes(8, "big"))
-
-
-class _Server(socketserver.ThreadingTCPServer):
-    """Serves one address, from its creation until `close`."""
-
-    daemon_threads = True
-    request_queue_size = 64
-
-    def __init__(self, address: str) -> None:
-        self.address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        super().__init__((address, 0), _Counter)
-        self.discarded = bytearray(_CHUNK)
-        self._connections = weakref.WeakSet[socket.socket]()
-        threading.Thread(target=self.serve_forever, name="network probe", daemon=True).start()
-
-    def get_request(self) -> tuple[socket.socket, object]:
-        connection, peer = super().get_request()
-        self._connections.add(connection)
-        return connection, peer
-
-    def close(self) -> None:
-        self.socket.shutdown(socket.SHUT_RDWR)  # otherwise `shutdown` waits for the next poll
-        self.shutdown()
-        self.server_close()
-        for connection in self._connections:
-            with contextlib.suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)
-
-
 class Sink:
-    """Takes bytes from anybody and counts them, in threads, until it is closed. Sends nothing but the count."""
+    """Takes bytes from anybody and counts them, in a thread, until it is closed. Sends nothing but the count."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
         """Listens from now on. `ports`: where; an address that cannot be listened at is not among them."""
-        self._servers = list[_Server]()
+        self._servers = list[socket.socket]()
         self.ports = dict[str, int]()
         for address in addresses:
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
             with contextlib.suppress(OSError):
-                self._servers.append(server := _Server(address))
-                self.ports[address] = server.server_address[1]
+                server = socket.create_server((address, 0), family=family, backlog=64)
+                server.setblocking(False)
+                self._servers.append(server)
+                self.ports[address] = server.getsockname()[1]
+        self._wake, self._waker = socket.socketpair()
+        self._thread = threading.Thread(target=self._serve, name="network probe", daemon=True)
+        self._thread.start()
 
     def close(self) -> None:
         """Take no more."""
-        for server in self._servers:
-            server.close()
+        self._waker.close()
+        self._thread.join()
+        for ours in (*self._servers, self._wake):
+            ours.close()
+
+    def _serve(self) -> None:
+        counts: dict[socket.socket, int] = {}
+        buffer = bytearray(_CHUNK)
+        with selectors.DefaultSelector() as ready:
+            for server in self._servers:
+                ready.register(server, selectors.EVENT_READ)
+            ready.register(self._wake, selectors.EVENT_READ)
+            while True:
+                for key, _ in ready.select():
+                    ours = key.fileobj
+                    assert isinstance(ours, socket.socket)
+                    if ours is self._wake:
+                        for left in counts:
+                            left.close()
+                        return
+                    if ours in self._servers:
+                        with contextlib.suppress(OSError):
+                            connection, _ = ours.accept()
+                            connection.setblocking(True)
+                            counts[connection] = 0
+                            ready.register(connection, selectors.EVENT_READ)
+                    else:
+                        _take(ours, buffer, counts, ready)
+
+
+def _take(
+    ours: socket.socket, buffer: bytearray, counts: dict[socket.socket, int], ready: selectors.BaseSelector
+) -> None:
+    """One portion; at the end of the stream, the count goes back: only that shows that all of it arrived."""
+    try:
+        got = ours.recv_into(buffer)
+        counts[ours] += got
+        if got:
+            return
+        ours.sendall(counts[ours].to_bytes(8, "big"))
+    except OSError:
+        pass
+    ready.unregister(ours)
+    del counts[ours]
+    ours.close()
 
 
 def throughput(
