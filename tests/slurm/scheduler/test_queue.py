@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from ciuic.formats.layout import RunDir
+from ciuic.messages import localize
 from ciuic.slurm.job import write_job
 from ciuic.slurm.local_jobs import Found, Role
 from ciuic.slurm.scheduler.find import Finding, find_attempt
@@ -426,6 +427,8 @@ def test_a_squeue_without_configuration_says_what_is_missing(monkeypatch, conf, 
     assert seen.state is JobState.UNKNOWN
     assert seen.reason.startswith("squeue gave no answer: fatal: Could not establish a configuration source")
     assert (seen.reason == Coded("scheduler.slurm_conf_unset")) is hinted
+    assert "squeue 没有应答" in localize(seen.reason, "zh")
+    assert ("没有设置 SLURM_CONF" in localize(seen.reason, "zh")) is hinted
 
 
 def test_cancel_also_ends_what_a_starting_job_forks_meanwhile(monkeypatch):

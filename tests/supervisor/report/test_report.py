@@ -10,7 +10,7 @@ import pytest
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.file import Journal, JournalReader
 from ciuic.formats.protocol.metrics import merged
-from ciuic.supervisor.core.messages.failures import sentence
+from ciuic.messages import localize
 from ciuic.supervisor.core.model.status import step_of
 from ciuic.supervisor.report.page import page
 from ciuic.supervisor.view.last_poll import RunSeen
@@ -84,7 +84,7 @@ def test_a_chinese_reader_gets_the_reasons_in_chinese(root) -> None:
         item["failure"] for attempt in told["attempts"] for item in attempt["generations"] if item["failure"]
     ]
     assert len(failures) == 2
-    assert set(failures) <= {sentence(body, "zh") for body in bodies(run, ev.Judged)}
+    assert set(failures) <= {localize(body.reason, "zh") for body in bodies(run, ev.Judged)}
     assert ">crashed" not in page(told, "zh")
 
 

@@ -17,7 +17,6 @@ from ciuic.slurm.scheduler.queue import JobSeen
 from ciuic.states import AgentPhase, ControlPhase, JobState, Phase, RunState
 from ciuic.supervisor.adapters.leadership import take
 from ciuic.supervisor.adapters.queues import Queues
-from ciuic.supervisor.core.messages.translation import chinese
 from ciuic.supervisor.service.daemon import make_services
 from ciuic.supervisor.service.reconcile import RunReconciler
 from tests.supervisor.runs import bare_run, config_of
@@ -169,9 +168,3 @@ def test_an_answer_ends_it(scene) -> None:
     assert isinstance(
         next(body for body in scene.bodies if isinstance(body, ev.QueueAnswered)), ev.QueueAnswered
     )
-
-
-def test_the_reason_is_told_in_chinese() -> None:
-    told = chinese(f"{WHY}; SLURM_CONF is not set for the process that asks", {})
-    assert "squeue 没有应答" in told
-    assert "没有设置 SLURM_CONF" in told

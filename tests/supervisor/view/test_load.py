@@ -14,8 +14,8 @@ from ciuic.formats.journal.file import Journal
 from ciuic.formats.protocol.control import Control, Go, create_go, write_control
 from ciuic.formats.protocol.exits import WorkerExit, write_exits
 from ciuic.formats.protocol.heartbeat import Heartbeat, HeartbeatFile, WorkerHeartbeat
+from ciuic.messages import localize
 from ciuic.states import AgentPhase, ControlPhase, Phase, RunState, VerdictKind
-from ciuic.supervisor.core.messages.translation import chinese
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.view.effective_state import coming
 from ciuic.supervisor.view.last_poll import RunSeen
@@ -95,8 +95,8 @@ def test_all_nodes_died_together_and_one_look_does_not_call_it_healthy(run) -> N
     assert verdict.kind is VerdictKind.UNKNOWN
     assert has(verdict.reason, "detect.all_silent", silent_s=pytest.approx(665, abs=5))
     assert verdict.reason.args["parts"][-1].code == "view.by_file_time"
-    assert "心跳" in chinese(verdict.reason, {})
-    assert "beat" not in chinese(verdict.reason, {})
+    assert "心跳" in localize(verdict.reason, "zh")
+    assert "beat" not in localize(verdict.reason, "zh")
 
 
 def test_one_node_whose_beat_is_old_does_not_train(run) -> None:

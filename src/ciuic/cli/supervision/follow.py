@@ -8,7 +8,6 @@ import socket
 import sys
 import time
 from dataclasses import replace
-from functools import partial
 
 import typer
 
@@ -571,4 +570,4 @@ def _is_news(body: ev.Body) -> bool:
 
 
 def _facts(view: RunView) -> RunRow:
-    return rendered(run_row(view), partial(view.translate, lang=current_language()))
+    return rendered(run_row(view), current_language())

@@ -22,7 +22,6 @@ from ciuic.supervisor.core.messages import snapshots
 from ciuic.supervisor.core.messages.events import user
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.messages.snapshots import restart_kind
-from ciuic.supervisor.core.messages.translation import translate
 from ciuic.supervisor.core.messages.truncate import duration, one_line
 from ciuic.supervisor.view.labels import (
     alert_summary,
@@ -288,7 +287,7 @@ def show_checkpoints(rows: Sequence[Facts], lang: str) -> None:
             Text("" if row.get("val_loss") is None else f"{row['val_loss']:.4f}"),
             Text("✔" if row["valid"] else "✘", style="green" if row["valid"] else "red"),
             Text(
-                translate(row["reason"], lang)
+                localize(row["reason"], lang)
                 or (text("recovery.from_a_snapshot", lang) if row.get("from_snapshot") else "")
             ),
         ]
@@ -300,7 +299,7 @@ def show_checkpoints(rows: Sequence[Facts], lang: str) -> None:
 def show_unreadable(places: Sequence[Facts], lang: str) -> None:
     """Places whose copies could not be listed, and why."""
     for place in places:
-        why = because(label("trouble", place["trouble"]), translate(place["reason"], lang))
+        why = because(label("trouble", place["trouble"]), localize(place["reason"], lang))
         line = text("view.unreadable", lang, where=label("replica", place["where"]), why=why)
         show([Text(line, style="yellow")])
 

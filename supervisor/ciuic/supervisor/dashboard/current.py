@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from ciuic.formats.journal.history import Failure
-from ciuic.messages import Message, text
+from ciuic.messages import Message, localize, text
 from ciuic.messages.language import LANGUAGES
 from ciuic.states import RunState
 from ciuic.supervisor.core.detect.causes import telling
@@ -56,9 +56,9 @@ def list_row(view: RunView) -> dict[str, Any]:
         "group": _group(view),
         "since": None if since is None else float(math.floor(since)),
         "verdict": UNSAVED if unsaved else verdict,
-        "reason": both(view, view.reason),
+        "reason": both(view.reason),
         "conditions": [
-            [item["severity"], both(view, item["reason"]), both(view, item["advice"])]
+            [item["severity"], both(item["reason"]), both(item["advice"])]
             for item in beside_reason({"reason": view.reason, "conditions": map(vars, view.conditions)})
         ],
         "step": view.step,
@@ -111,7 +111,7 @@ def speed_panel(view: RunView) -> dict[str, Any] | None:
     digits, rows = 2 - math.floor(math.log10(step_s)), {}
     for place, item in enumerate(shown_ranks(speed)):
         rows[str(place)] = item | {"phases": {key: round(it, digits) for key, it in item["phases"].items()}}
-    lines = [both(view, line) for line in speed_lines(speed)]
+    lines = [both(line) for line in speed_lines(speed)]
     return {"step_s": round(step_s, digits), "lines": lines, "rows": rows}
 
 
@@ -134,7 +134,7 @@ def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
     found: list[Pair] = []
     if latest := _latest_failure(view):
         if view.verdict.trains and not view.state.final:  # otherwise the header states the failure
-            found.append(both(view, latest.verdict.reason))
+            found.append(both(latest.verdict.reason))
         rows = zip(*(item.splitlines() for item in digest or ()), strict=False)
         found += [[clean(english), clean(zh)] for english, zh in rows]
     elif view.stall and (stacks := stall_evidence(history)):
@@ -146,7 +146,7 @@ def _evidence(view: RunView, digest: Sequence[str] | None) -> list[Pair]:
         if live:
             found.append(said("page-live", count=len(live), idle=max(1, math.ceil(max(live)))))
     if view.config and view.config.job.command and view.signals and not view.state.final:
-        found.append(both(view, signals_line(view.signals, saves=observation.checkpoint is not None)))
+        found.append(both(signals_line(view.signals, saves=observation.checkpoint is not None)))
     if not view.state.final:  # log lines that differ only in numbers are shown once
         lines = {re.sub(r"\d+", "0", line.text): line.text for line in observation.logs if not line.remark}
         found += [[one_line(line)] * 2 for line in list(lines.values())[-_LINES:]]
@@ -159,7 +159,7 @@ def _next(view: RunView, advice: str) -> Pair:
         return [clean(next_line(view, actions, lang)) for lang in LANGUAGES]
     unresolved = view.state is RunState.UNKNOWN or (view.trouble is not None and not view.verdict.told)
     advice = advice or (Message("dashboard.see-explain") if unresolved else no_action(view))
-    return [view.translate(advice, lang) for lang in LANGUAGES]
+    return [localize(advice, lang) for lang in LANGUAGES]
 
 
 def _notes(view: RunView, lang: str) -> Iterator[str]:

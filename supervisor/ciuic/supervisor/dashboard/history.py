@@ -4,17 +4,16 @@ From the journal alone, and only when it has grown. Everything is named, so that
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.happened import fault_time
 from ciuic.formats.journal.history import AttemptHistory, GenerationHistory, History
+from ciuic.messages import localize
 from ciuic.messages.language import LANGUAGES
 from ciuic.states import Phase, RunState, VerdictKind
 from ciuic.supervisor.core.detect.causes import telling
-from ciuic.supervisor.core.messages.failures import sentence
-from ciuic.supervisor.core.messages.translation import chinese, failures_of
 from ciuic.supervisor.core.messages.truncate import cut, one_line
 from ciuic.supervisor.core.model.goodput import failed_starts
 from ciuic.supervisor.dashboard.labels import Pair
@@ -54,11 +53,6 @@ def verbatim(line: str) -> str:
     """`clean` for a program's output, whose spaces align a traceback's markers with its code."""
     plain = "".join(char if char.isprintable() else " " for char in strip_escapes(line).expandtabs())
     return cut(mask(plain.rstrip()), _LINE_BYTES, " …")
-
-
-def pair(reason: str, failures: Mapping[str, str]) -> Pair:
-    """A reason in both languages."""
-    return [reason, chinese(reason, failures)]
 
 
 def _life(history: History, events: Sequence[ev.Event], *, reported: bool) -> dict[str, Any]:
@@ -114,8 +108,8 @@ def incident_rows(view: RunView) -> dict[str, Any]:
         (suspects, phase), evidence = item.accused, item.evidence
         found["{}.{}".format(*record["failed"])] = {
             **record,
-            "reason": both(view, record["reason"]),
-            "recovery": record["recovery"] and both(view, record["recovery"]),
+            "reason": both(record["reason"]),
+            "recovery": record["recovery"] and both(record["recovery"]),
             "suspects": list(suspects[:_LINES]),
             "nodes": list(item.failure.nodes[:_LINES]),
             "phase": phase if phase not in {"", Phase.UNKNOWN.word} else None,
@@ -126,12 +120,12 @@ def incident_rows(view: RunView) -> dict[str, Any]:
     return found
 
 
-def both(view: RunView, message: str) -> Pair:
-    return ["\n".join(map(clean, view.translate(message, lang).splitlines())) for lang in LANGUAGES]
+def both(message: str) -> Pair:
+    return ["\n".join(map(clean, localize(message, lang).splitlines())) for lang in LANGUAGES]
 
 
 def _notices(history: History) -> dict[str, Any]:
-    failures, lasting = failures_of(history), (*history.notices.values(), history.open_stall)
+    lasting = (*history.notices.values(), history.open_stall)
     return {
         notice.key: {
             "at": notice.at,
@@ -140,8 +134,8 @@ def _notices(history: History) -> dict[str, Any]:
             "lasts": notice in lasting and notice.over is None and not history.state.final,
             "verdict": notice.seen.verdict,
             "step": notice.seen.step if notice.seen.step >= 0 else None,
-            "reason": [clean(notice.seen.reason), clean(sentence(notice.seen, "zh"))],
-            "over": pair(notice.over.reason, failures) if notice.over else None,
+            "reason": [clean(localize(notice.seen.reason, lang)) for lang in LANGUAGES],
+            "over": both(notice.over.reason) if notice.over else None,
         }
         for notice in (*history.notices.values(), *history.stalls)
     }
@@ -174,7 +168,7 @@ def _changed(events: Sequence[ev.Event]) -> dict[str, Any]:
             case _:
                 pass
     found += [[attempt + 1, *item] for item in waiting]
-    return {str(number): [*item, chinese(item[2], {})] for number, item in [*enumerate(found)][-_CHANGES:]}
+    return {str(number): [*item, localize(item[2], "zh")] for number, item in [*enumerate(found)][-_CHANGES:]}
 
 
 def _story(events: Sequence[ev.Event]) -> dict[str, str]:

@@ -19,8 +19,7 @@ from ciuic.formats.layout import Root, RunDir
 from ciuic.formats.protocol.control import read_control
 from ciuic.formats.protocol.heartbeat import WorkerHeartbeat, read_beat
 from ciuic.formats.protocol.metrics import merged
-from ciuic.messages import Message
-from ciuic.supervisor.core.messages.failures import sentence
+from ciuic.messages import Message, localize
 from ciuic.supervisor.core.messages.snapshots import source
 from ciuic.supervisor.demo.display import Display
 from ciuic.supervisor.demo.receiver import receiver
@@ -183,7 +182,7 @@ def _follow(run: RunDir, alerts: list[str], display: Display, supervisor: subpro
 def _tell(body: Body, display: Display) -> None:
     match body:
         case Judged():
-            display.say("verdict", reason=sentence(body, display.language))
+            display.say("verdict", reason=localize(body.reason, display.language))
         case GenerationResumed() if body.generation > 1 or body.attempt > 1:
             said = source(body.tier, body.fallback, body.restored_from)
             code = "resumed_from" if said else "resumed"

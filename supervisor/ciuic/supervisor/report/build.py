@@ -1,7 +1,6 @@
 """Builds the data of a run's report."""
 
 import math
-from functools import partial
 
 from ciuic.supervisor.report.curves import GrowingCurves
 from ciuic.supervisor.report.facts import report_output
@@ -18,4 +17,4 @@ def report_facts(reading: Reading, view: RunView, language: str) -> ReportOutput
         OSError: a file of the run cannot be read.
     """
     output = report_output(view, reading.events, GrowingCurves(reading.run).poll(view.history, math.inf))
-    return rendered(output, partial(view.translate, lang=language))
+    return rendered(output, language)

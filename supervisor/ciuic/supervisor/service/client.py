@@ -5,12 +5,12 @@ import getpass
 import os
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ciuic.config import ConfigError, read_resolved
 from ciuic.config.executors import executor_of
-from ciuic.formats.journal.events import EvidenceKept, ProfileKept, RequestDone
+from ciuic.formats.journal.events import RequestDone
 from ciuic.formats.journal.file import JournalReader
 from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import fold
@@ -27,7 +27,6 @@ from ciuic.supervisor.adapters.journal import JournalWriter
 from ciuic.supervisor.adapters.leadership import Leadership, RefusedError, current_holder, take
 from ciuic.supervisor.adapters.requests import answer
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.messages.translation import translate_answer
 from ciuic.supervisor.core.policy.commands.silences import heard
 from ciuic.supervisor.notify.http import TIMEOUT_S
 from ciuic.supervisor.service.daemon import make_services
@@ -41,19 +40,11 @@ _POLL_S = 0.1
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """`digests`: language → what the text says of what was kept, for those who read another language.
-
-    `open`: the time was up before an answer came.
-    """
+    """`open`: the time was up before an answer came."""
 
     ok: bool
     text: str
-    digests: Mapping[str, str] = field(default_factory=dict)
     open: bool = False
-
-    def told(self, language: str) -> str:
-        """The outcome in the reader's language; paths and what others said stay."""
-        return translate_answer(self.text, language, self.digests)
 
 
 def ask(
@@ -211,19 +202,16 @@ class _Watch:
         self._reader = JournalReader(run.journal)
         self._id = request_id
         self._done: RequestDone | None = None
-        self._digests: Mapping[str, str] = {}
 
     def poll(self) -> Outcome | None:
-        """The answer, with the digest that was made for it."""
+        """The answer; None while there is none."""
         events = self._reader.new()
         self.history = fold(events, self.history)
         for body in (event.body for event in events):
             if isinstance(body, RequestDone) and body.id == self._id:
                 self._done = body
-            elif isinstance(body, EvidenceKept | ProfileKept) and body.order == self._id:
-                self._digests = body.digest
         done = self._done
-        return Outcome(ok=done.ok, text=done.outcome, digests=self._digests) if done else None
+        return Outcome(ok=done.ok, text=done.outcome) if done else None
 
     @property
     def at_rest(self) -> bool:

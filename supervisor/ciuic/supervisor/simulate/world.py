@@ -10,7 +10,7 @@ from typing import assert_never
 from ciuic.formats.journal import events as ev
 from ciuic.formats.protocol.integrity import CHECK_SHARE
 from ciuic.formats.snapshots.records import Tier
-from ciuic.messages import code_of
+from ciuic.messages import Message, code_of
 from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.detect.stall import stalled_before
 from ciuic.supervisor.core.model import actions as do
@@ -96,7 +96,7 @@ class SimulatedCluster:
     def run(self) -> None:
         """From the first step to the end of the time, or of the trace, or until enough has happened."""
         self.pilot.begin(self.now)
-        self.pilot.submit(do.Submit(attempt=1, reason="the first attempt"), self.now)
+        self.pilot.submit(do.Submit(attempt=1, reason=Message("policy.first_attempt")), self.now)
         nodes, _ = self.cluster.allocate(self.scenario.nodes, (), self.now, self.scenario.spares)
         self._start_job(1, nodes)
         self._trains()

@@ -1,11 +1,10 @@
 """Types of the `--json` outputs about runs. Times are UTC seconds, durations are seconds, unknown is null."""
 
-from collections.abc import Callable
 from typing import Any, Literal, NotRequired, TypeVar, cast
 
 from typing_extensions import TypedDict
 
-from ciuic.messages import with_codes
+from ciuic.messages import localize, with_codes
 from ciuic.messages.coded import Coded
 from ciuic.states import RunState, Source
 
@@ -389,8 +388,8 @@ class LogLineOutput(TypedDict):
     text: str
 
 
-def rendered(output: T, translate: Callable[[str], str] = str) -> T:
-    """A copy of an output with the code of each `reason` added and its messages translated."""
+def rendered(output: T, lang: str = "en") -> T:
+    """A copy of an output with the code of each `reason` added and its messages in `lang`."""
 
     def visit(key: str, value: Any) -> Any:
         if isinstance(value, list):
@@ -398,6 +397,6 @@ def rendered(output: T, translate: Callable[[str], str] = str) -> T:
         if isinstance(value, dict) and key not in {"labels", "reason_args"}:
             coded = value | with_codes({"reason": value["reason"]}) if "reason" in value else value
             return {name: visit(name, item) for name, item in coded.items()}
-        return translate(value) if key in _MESSAGES and isinstance(value, str) else value
+        return localize(value, lang) if key in _MESSAGES and isinstance(value, str) else value
 
     return cast("T", visit("", output))

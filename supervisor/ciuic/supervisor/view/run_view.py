@@ -1,7 +1,6 @@
 """`RunView`: every fact about a run that more than one output shows, derived in one place."""
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -18,7 +17,6 @@ from ciuic.supervisor.adapters.disk import disk_problem
 from ciuic.supervisor.core.detect.stall import stall_evidence
 from ciuic.supervisor.core.messages.checks import clauses
 from ciuic.supervisor.core.messages.speed import advice, evidence, unmeasured
-from ciuic.supervisor.core.messages.translation import failures_of, translate
 from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.actions import Action
 from ciuic.supervisor.core.model.capabilities import Capability, can
@@ -339,14 +337,6 @@ class RunView:
             return not self.alerts_configured
         dropped = history.alerts_failed and not history.outbox
         return True if dropped or (self.config and not self.config.alerts.receivers) else None
-
-    def translate(self, message: str, lang: str) -> str:
-        """A message, or a reason from an old journal of this run, in `lang`."""
-        return translate(message, lang, self._old_failures)
-
-    @cached_property
-    def _old_failures(self) -> Mapping[str, str]:
-        return failures_of(self.history)
 
 
 def build_view(seen: RunSeen) -> RunView:

@@ -165,7 +165,7 @@ def explain_output(
         "story": story,
         "incidents": incidents(view),
         "verdict": {"kind": view.verdict.kind, "reason": view.verdict.reason, "cause": view.verdict.cause},
-        "next": described(view, actions, "en"),
+        "next": described(actions, "en"),
         "comparison": comparison,
     }
 

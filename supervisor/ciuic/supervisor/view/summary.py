@@ -36,15 +36,15 @@ def situation(view: RunView, lang: str) -> str:
     """The state of a finished run, otherwise the verdict, with its reason."""
     final, verdict = view.state.final, view.verdict
     name = label("state", view.state) if final else verdict_label(verdict.kind, verdict.reason)
-    reason = view.translate(view.reason if final else verdict.reason, lang)
+    reason = view.reason if final else verdict.reason
     if final and view.reason.startswith(f"{view.state.value} by "):  # the reason names the state
         return localize(reason, lang)
     return _with_reason(name, reason, lang)
 
 
-def described(view: RunView, actions: Sequence[Action], lang: str) -> list[str]:
+def described(actions: Sequence[Action], lang: str) -> list[str]:
     """Each action with its full reason."""
-    return [_with_reason(_name(action), _reason(view, action, lang), lang) for action in actions]
+    return [_with_reason(_name(action), getattr(action, "reason", ""), lang) for action in actions]
 
 
 def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
@@ -55,7 +55,7 @@ def next_line(view: RunView, actions: Sequence[Action], lang: str) -> str:
     known, parts = {view.reason, view.verdict.reason, "ciuic submit"}, []
     for action in [item for item in actions if not isinstance(item, SetState)] or actions:
         reason = getattr(action, "reason", "")
-        parts.append(_with_reason(_name(action), view.translate(without(reason, known), lang), lang))
+        parts.append(_with_reason(_name(action), without(reason, known), lang))
         known.add(reason)
     return localize(join(dict.fromkeys(parts)), lang)
 
@@ -147,10 +147,6 @@ def _would_start_over(view: RunView) -> bool:
 
 def _name(action: Action) -> str:
     return Message(f"view.action_{type(action).__name__}")
-
-
-def _reason(view: RunView, action: Action, lang: str) -> str:
-    return view.translate(getattr(action, "reason", ""), lang)
 
 
 def _with_reason(name: str, reason: str, lang: str) -> str:

@@ -11,13 +11,12 @@ from ciuic.formats.journal.checks import ResumeChecked
 from ciuic.formats.journal.happened import in_order, time_of
 from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import apply
-from ciuic.messages import Message, join
+from ciuic.messages import Message, join, localize
 from ciuic.messages.compose import because, bilingual, without
 from ciuic.states import JobState, RunState
 from ciuic.supervisor.core.messages.checks import clauses
 from ciuic.supervisor.core.messages.events import DESCRIPTIONS, other_waits
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.messages.translation import failures_in_chinese, translate
 from ciuic.supervisor.core.messages.truncate import one_line
 from ciuic.supervisor.core.model.goodput import fault_cost, seconds_lost
 
@@ -54,7 +53,6 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
     resumes = {
         (it.body.attempt, it.body.generation) for it in events if type(it.body) is ev.GenerationResumed
     }
-    failures = failures_in_chinese(event.body for event in events)
     fates, passed = _fates(event.body for event in events), passed_over(events)
     own = any(isinstance(event.body, ev.CheckpointSeen) and event.body.stamp for event in events)
     for event in in_order(that_count(events, fates.refused)):
@@ -80,7 +78,7 @@ def story(events: Iterable[ev.Event], language: str = "en") -> list[str]:
                 if len(saved) > 1:
                     told.pop()
                     sentence = _checkpoints(saved, body)
-            told.append(f"{at}Z  {_layout(body, translate(sentence, language, failures))}")
+            told.append(f"{at}Z  {_layout(body, localize(sentence, language))}")
     return told
 
 

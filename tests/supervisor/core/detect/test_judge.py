@@ -8,8 +8,7 @@ from ciuic.formats.journal import events as ev
 from ciuic.messages import Message, localize
 from ciuic.states import AgentPhase, Cause, ControlPhase, JobState, Phase, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.messages.failures import sentence, title
-from ciuic.supervisor.core.messages.translation import chinese
+from ciuic.supervisor.core.messages.failures import title
 from ciuic.supervisor.core.model.observation import LogLine, NodeSeen, Observation, QueueReading
 from ciuic.supervisor.core.model.verdict import Verdict
 from tests.codes import has
@@ -221,12 +220,12 @@ def test_who_dies_of_the_signal_that_asks_to_save_is_not_said_to_have_saved() ->
     told = control(phase=ControlPhase.SAVE)
     verdict = look(seen(exits=(exit_of(0, -10), exit_of(1, -10)), control=told, members=()))
     assert has(verdict.reason, "detect.not_saved", unsaved=2, count=2, why=Message("detect.for_pause"))
-    assert chinese(verdict.reason, {}).startswith("2 个 worker 中有 2 个未保存就退出")
+    assert localize(verdict.reason, "zh").startswith("2 个 worker 中有 2 个未保存就退出")
     limit = look(seen(exits=(exit_of(0, 75), exit_of(1, -10))))
     assert has(limit.reason, "detect.not_saved", unsaved=1, count=2, why=Message("detect.for_time_limit"))
     recorded = failure(verdict="saved", cause="time-limit", reason=limit.reason, limits=limit.limits)
     assert localize(title(recorded), "zh") == "作业到时限，未保存"
-    assert "未保存就退出" in sentence(recorded, "zh")
+    assert "未保存就退出" in localize(recorded.reason, "zh")
 
 
 def test_saved_for_a_pause_is_no_failure() -> None:

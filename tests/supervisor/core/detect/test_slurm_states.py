@@ -6,10 +6,10 @@ import pytest
 
 from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.replay import fold
+from ciuic.messages import localize
 from ciuic.states import AgentPhase, Cause, JobState, RunState, VerdictKind
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.detect.slurm_output import explain_job, slurms_own
-from ciuic.supervisor.core.messages.failures import sentence
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.observation import QueueReading
 from ciuic.supervisor.core.model.serialization import judgement
@@ -295,9 +295,8 @@ def test_a_node_that_slurm_took_out_fell_silent_when_its_beat_did() -> None:
     silent = (node(0, silent_s=31.0), node(1, silent_s=35.0))
     found = verdict_of(nodes=silent, job=replace(RUNNING, nodes=("n0", "n2"), age_s=1.0))
     assert found.detected_s == 35.0
-    told = failure(verdict="node-lost", cause="node-failure", nodes=found.nodes, limits=found.limits)
-    assert "已被 Slurm 移出作业" in sentence(told, "zh")
-    assert "?" not in sentence(told, "zh")
+    assert "已被 Slurm 移出作业" in localize(found.reason, "zh")
+    assert "?" not in localize(found.reason, "zh")
 
 
 def test_a_node_that_the_job_has_gone_on_without_does_not_explain_its_end() -> None:

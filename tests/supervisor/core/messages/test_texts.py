@@ -1,6 +1,7 @@
 """What people and programs read: alerts, recovery, status, story."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,13 +13,13 @@ from ciuic.formats.journal.encoding import KINDS
 from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import apply, fold
 from ciuic.messages import Message, localize, with_codes
-from ciuic.states import Cause, JobState, Phase, RunState, VerdictKind
+from ciuic.messages.compose import aside
+from ciuic.states import Cause, ExitCode, JobState, Phase, RunState, VerdictKind
 from ciuic.supervisor.core.alerting import failures, warnings
 from ciuic.supervisor.core.detect.causes import End, explain, normalised
 from ciuic.supervisor.core.detect.evidence import COLLECTIVE
 from ciuic.supervisor.core.detect.judge import judge
 from ciuic.supervisor.core.messages.events import DESCRIPTIONS
-from ciuic.supervisor.core.messages.failures import sentence
 from ciuic.supervisor.core.messages.labels import label, labels
 from ciuic.supervisor.core.messages.truncate import size
 from ciuic.supervisor.core.model.metrics_window import Curve, row_from
@@ -103,10 +104,12 @@ def test_every_failure_has_a_sentence_in_both_languages_and_fits(verdict: str, c
 
 
 def test_a_refused_configuration_is_said_in_chinese_with_the_programs_own_words() -> None:
-    what = "refused its configuration: no such file: a.bin"
-    item = failure(cause="config", limits={"what": what, "phase": "start"}, reason=f"rank 1 on n1 {what}")
-    assert "配置错误：no such file: a.bin" in sentence(item, "zh")
-    assert "refused its" not in sentence(item, "zh")
+    ended = exit_of(1, ExitCode.CONFIG, last_lines=("no such file: a.bin",))
+    observation = seen(node(0), node(1, worker(1, exit_code=ended.code, exit_age_s=2.0)), exits=(ended,))
+    told = localize(judge(observation, history(), CONFIG, NOW).reason, "zh")
+    assert "配置错误" in told
+    assert "no such file: a.bin" in told
+    assert not re.search(r"[a-z]{2,} [a-z]{2,}", told.replace("no such file", ""))
 
 
 def test_broken_supervision_is_told_once() -> None:
@@ -562,7 +565,8 @@ def _queued(**changes) -> ev.AlertQueued:
     return replace(ev.AlertQueued(id="a", key="completed", severity="info", title=words, text={}), **changes)
 
 
-NO_KEY = ev.AlertFailed(id="a", errcode=0, reason="alerts are not configured (set KEY)", permanent=True)
+NOT_CONFIGURED = aside(Message("notify.not_configured"), Message("notify.set_variable", name="KEY"))
+NO_KEY = ev.AlertFailed(id="a", errcode=0, reason=NOT_CONFIGURED, permanent=True)
 
 
 @pytest.mark.parametrize(
@@ -638,7 +642,7 @@ def test_the_story_says_a_reason_once_and_many_failed_saves_in_one_sentence() ->
         *unsaved,
     )
     journal = [ev.Event(seq=number, time=NOW, epoch=1, body=body) for number, body in enumerate(bodies, 1)]
-    for language, bug in (("en", fault.reason), ("zh", sentence(fault, "zh"))):
+    for language, bug in (("en", fault.reason), ("zh", localize(fault.reason, "zh"))):
         told = story(journal, language)
         assert [bug in line for line in told] == [True, False, False, False]
         assert all(part in told[-1] for part in ("3", "20", "60", "no space at 60"))

@@ -10,12 +10,11 @@ from ciuic.formats.journal.history import History
 from ciuic.formats.journal.replay import fold
 from ciuic.formats.protocol.control import Order
 from ciuic.formats.protocol.requests import Request, RequestKind
-from ciuic.messages import Message
+from ciuic.messages import Message, localize
 from ciuic.states import ControlPhase, JobState, RunState, VerdictKind
 from ciuic.supervisor.core.alerting import failures as alerts
 from ciuic.supervisor.core.detect.causes import End, explain
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.messages.translation import chinese
 from ciuic.supervisor.core.model import actions as do
 from ciuic.supervisor.core.model.observation import Observation, QueueReading
 from ciuic.supervisor.core.policy.budget import backoff, jittered
@@ -398,7 +397,7 @@ def test_a_new_attempt_says_why_no_spare_was_taken(limit, spare, why) -> None:
     actions = act(history(lost), observation, config, NOW + 300)
     reason = only(actions, do.Cancel).reason
     assert has(reason, "policy.new_attempt", why=why, reason=lost.reason)
-    assert not re.search(r"[a-z]{3,} [a-z]{3,}", chinese(reason, {lost.reason: "节点丢失"}))
+    assert not re.search(r"[a-z]{3,} [a-z]{3,}", localize(reason, "zh").replace(lost.reason, ""))
 
 
 def test_a_cancel_is_polite_then_forced_once_then_a_person_is_called() -> None:
@@ -546,7 +545,7 @@ def test_whoever_pauses_a_program_that_does_not_listen_is_told_that_nothing_was_
     deaf = replace(over, exits=(exit_of(0, -10), exit_of(1, -10)))
     told = only(act(history(), deaf), do.Answer).outcome
     assert "2 of its workers did not catch SIGUSR1 and saved nothing" in told
-    assert "2 个 worker 没有处理 SIGUSR1，暂停时未保存" in chinese(told, {})
+    assert "2 个 worker 没有处理 SIGUSR1，暂停时未保存" in localize(told, "zh")
     launched = replace(over, exits=(replace(exit_of(0, -10), stand_in=True),))
     assert "the program did not save" in only(act(history(), launched), do.Answer).outcome
     saved = replace(over, exits=(exit_of(0, 75), exit_of(1, 75)))

@@ -65,7 +65,7 @@ def explain(
     if compared:
         show_comparison(compared, lang)
         return
-    facts = rendered(run_row(view), lambda message: view.translate(message, lang))
+    facts = rendered(run_row(view), lang)
     what = one_line(next_line(view, actions, lang), _SENTENCE_BYTES)
     what = what or recommendation(view, command_name(), root_option(root)) or no_action(view)
     if any(not isinstance(item, Wait) for item in actions) and unwatched_s(reading, now) is not None:

@@ -205,7 +205,6 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
     from ciuic.formats.protocol.live_settings import checked
     from ciuic.formats.protocol.requests import RequestKind
     from ciuic.supervisor.adapters.runs import NoSuchRunError, root_of
-    from ciuic.supervisor.core.messages.translation import translate
     from ciuic.supervisor.service.cancel import cancel as cancel_run
     from ciuic.supervisor.service.client import Outcome, ask
     from ciuic.supervisor.service.relocation import resume as resume_run
@@ -215,7 +214,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
         place, found = _target(place, name)
 
         def say(message: str) -> None:
-            typer.echo(translate(message, lang), err=True)
+            typer.echo(localize(message, lang), err=True)
 
         _release_lost_machine(found)
         changes: Sequence[object] = ()
@@ -248,7 +247,7 @@ def _ask(  # noqa: PLR0913 - the options of seven commands
         raise typer.Exit(1) from None
     for item in changes if outcome.ok else ():
         say(join([found.run_id, item], "colon"))
-    typer.echo(localize(join([found.run_id, outcome.told(lang)], "colon"), lang), err=follow)
+    typer.echo(localize(join([found.run_id, outcome.text], "colon"), lang), err=follow)
     if not outcome.ok:
         raise typer.Exit(1)
     return found
@@ -317,8 +316,6 @@ def _not_completed(run: "RunDir") -> "History":
 
 def explained(error: Exception, root: Path) -> str:
     """The error in the user's language, with advice if the request could not be written for lack of space."""
-    from ciuic.supervisor.core.messages.translation import translate
-
     if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return text("command.no_space", error=error.strerror, root=root)
-    return translate(plainly(error))
+    return localize(plainly(error))

@@ -10,8 +10,8 @@ from ciuic.cli.options import Lang
 from ciuic.cli.supervision.commands.operate import explained
 from ciuic.cli.supervision.common import Name, Where
 from ciuic.formats.layout import Root, RunDir
-from ciuic.messages import text
-from ciuic.messages.language import current_language, language
+from ciuic.messages import localize, text
+from ciuic.messages.language import language
 
 _WAIT_S = 300.0
 
@@ -66,17 +66,16 @@ def _ask(root: Root, run: RunDir, steps: int, ranks: list[int], wait_s: float) -
         ValueError: there is none, and why.
     """
     from ciuic.formats.protocol.requests import RequestKind
-    from ciuic.supervisor.core.messages.translation import translate
     from ciuic.supervisor.service.client import ask
 
     args = {"steps": steps, "ranks": ranks}
 
     def say(message: str) -> None:
-        typer.echo(translate(message), err=True)
+        typer.echo(localize(message), err=True)
 
     outcome = ask(root, run, RequestKind.PROFILE, wait_s=wait_s, say=say, args=args)
     if not outcome.ok:
-        raise ValueError(outcome.told(current_language()))
+        raise ValueError(localize(outcome.text))
     return Path(outcome.text.splitlines()[0])
 
 

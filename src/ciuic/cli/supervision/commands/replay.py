@@ -20,7 +20,6 @@ def replay(
     from ciuic.config import RunConfig, read_resolved
     from ciuic.formats.journal.file import JournalReader
     from ciuic.supervisor.core.messages.labels import label
-    from ciuic.supervisor.core.messages.translation import failures_in_chinese, translate
     from ciuic.supervisor.view.outputs import ReplayOutput
     from ciuic.supervisor.view.replay import replay as judge_again
 
@@ -39,11 +38,10 @@ def replay(
     if as_json:
         out(ReplayOutput(version=1, verdicts=[item.facts() for item in found]))
     else:
-        old = failures_in_chinese(item.recorded for item in found)
         for item in found:
             code = "command.replay_same" if item.same else "command.replay_different"
-            reason = translate(item.recorded.reason, lang, old)
-            typer.echo(text(code, lang, verdict=label("verdict", item.recorded.verdict), reason=reason))
+            verdict = label("verdict", item.recorded.verdict)
+            typer.echo(text(code, lang, verdict=verdict, reason=item.recorded.reason))
             if not item.same:
                 verdict = label("verdict", item.again.kind)
                 typer.echo(text("command.replay_now", lang, verdict=verdict, reason=item.again.reason))

@@ -2,7 +2,7 @@
 
 import shlex
 import time
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -111,7 +111,7 @@ def _details(
     reading = read(root, name, now, slurm, watched)
     root = reading.run.path.parent  # the run may have been named by its directory
     view = view_for(reading, now)
-    facts = rendered(status_output(view), partial(view.translate, lang=lang))
+    facts = rendered(status_output(view), lang)
     age = unwatched_s(reading, now) if reading.events else None
     advice = recommendation(view, command_name(), root_option(root))
     if not advice and age is not None and not view.state.final:
@@ -146,7 +146,7 @@ def _all_facts(
             reading, since = read_of(run, now, slurm, watched), holder.since if holder else 0.0
             view = view_of(reading, now, supervised=holder is not None, supervised_since=since)
             active += [] if view.state.final else [holder]
-            row = rendered(run_row(view), partial(view.translate, lang=lang))
+            row = rendered(run_row(view), lang)
             plain_cells(row, lang)  # fail here, not when the whole table is printed
             rows.append(row)
         except Exception as error:

@@ -15,7 +15,6 @@ from ciuic.states import Cause, Phase
 from ciuic.supervisor.core.alerting.quoting import discreet
 from ciuic.supervisor.core.detect.non_finite import KEY
 from ciuic.supervisor.core.messages.labels import label
-from ciuic.supervisor.core.messages.translation import translate
 from ciuic.supervisor.core.messages.truncate import cut, one_line, truncation_note
 from ciuic.supervisor.core.model.capabilities import Capability, presumed
 from ciuic.supervisor.core.model.condition import Condition
@@ -77,7 +76,7 @@ def alert_of(history: History, item: Condition) -> AlertQueued:
 
 def _text(lines: Sequence[str], language: str) -> str:
     note = truncation_note(language)
-    rendered = (sanitize(translate(line, language)) for line in lines)
+    rendered = (sanitize(localize(line, language)) for line in lines)
     return cut("\n".join(cut(line, LINE_BYTES, note) for line in rendered if line), _TEXT_BYTES, note)
 
 

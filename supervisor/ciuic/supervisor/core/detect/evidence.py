@@ -8,14 +8,13 @@ from typing import Any
 from ciuic.formats.journal.events import Judged
 from ciuic.formats.protocol.evidence import NodeEvidence, WorkerEvidence, reads_batch
 from ciuic.formats.protocol.gpu_health import LOST, query_errors
-from ciuic.messages import Message, join
+from ciuic.messages import Message, join, localize
 from ciuic.messages.compose import aside, because
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.detect.flight_recorder import Fault, Finding, findings
 from ciuic.supervisor.core.detect.stacks import Group, groups, place
 from ciuic.supervisor.core.messages.labels import label
 from ciuic.supervisor.core.messages.ranks import some_ranks
-from ciuic.supervisor.core.messages.translation import translate
 
 _GROUPS = 4
 _LONGEST = 400
@@ -33,7 +32,7 @@ def digest(found: Sequence[NodeEvidence], advanced_s: float | None = None) -> Ma
         return {}
     loaders = dict.fromkeys(_loader(item) for node in found for item in node.loaders)
     lines = join([*list(loaders)[:2], _stacks(workers)]), join([_recorders(workers, advanced_s), *devices])
-    return {lang: "\n".join(translate(line, lang)[:_LONGEST] for line in lines) for lang in ("zh", "en")}
+    return {lang: "\n".join(localize(line, lang)[:_LONGEST] for line in lines) for lang in ("zh", "en")}
 
 
 @dataclass(frozen=True, kw_only=True)

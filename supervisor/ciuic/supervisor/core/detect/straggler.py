@@ -100,8 +100,6 @@ def _slow(inputs: JudgeInput, pace: Pace, usual_s: float, limit_s: float, notice
             "tokens": pace.tokens,
             "since": pace.since,
             "phase": found.phase if found else "",
-            "work_s": found.own_s if found else None,
-            "others_s": found.usual_s if found else None,
         },
     )
 

@@ -1,10 +1,9 @@
-"""The title and the description of a recorded failure."""
+"""The title of a recorded failure."""
 
 from ciuic.formats.journal.events import Judged
 from ciuic.messages import Message, join
 from ciuic.states import Cause, VerdictKind
 from ciuic.supervisor.core.messages.labels import cause_label
-from ciuic.supervisor.core.messages.translation import failures_in_chinese, translate
 from ciuic.supervisor.core.model.context import some
 
 
@@ -18,11 +17,6 @@ def title(failure: Judged) -> str:
     if failure.cause == Cause.PREEMPTED:
         return Message("interruptions.unsaved_title" if unsaved else "interruptions.saved_title")
     return Message("failure.unsaved") if unsaved else Message("failure.saved")
-
-
-def sentence(failure: Judged, language: str) -> str:
-    """What happened, with rank, node, phase, step and measurements."""
-    return translate(failure.reason, language, failures_in_chinese([failure]))
 
 
 def _who(failure: Judged) -> str:

@@ -11,11 +11,9 @@ from ciuic.formats.journal import events as ev
 from ciuic.formats.journal.encoding import decode, encode
 from ciuic.formats.journal.file import JournalReader
 from ciuic.formats.journal.replay import fold
-from ciuic.messages import Message, code_of
+from ciuic.messages import Message, code_of, localize
 from ciuic.supervisor.core.detect.divergence import window_of
 from ciuic.supervisor.core.detect.judge import judge
-from ciuic.supervisor.core.messages import legacy
-from ciuic.supervisor.core.messages.translation import failures_in_chinese, failures_of, translate
 from ciuic.supervisor.core.model.actions import Tell
 from ciuic.supervisor.core.model.serialization import judgement
 from ciuic.supervisor.core.policy.budget import stop_reason
@@ -28,57 +26,14 @@ from tests.supervisor.core.make import NOW, events, exit_of, failure, history, n
 from tests.supervisor.core.world import small_config
 
 RELEASED = Path(__file__).parents[3] / "data/written-before/0.1.0"
-HOSTILE = {
-    "25 clauses": "; ".join(f"rank {rank} differs" for rank in range(26)),
-    "5000 clauses": "x; " * 5000,
-    "empty clauses": "; " * 5000,
-    "megabyte": "e" * 1_000_000,
-    "nested": "left alone: " * 5000,
-    "nested clauses": "left alone: a; " * 5000,
-    "backtracking": "a=" * 50_000,
-    "brackets": "still pending when the time was up (" + "). " * 5000,
-}
 
 
-@pytest.mark.parametrize("name", HOSTILE)
-def test_pattern_matching_is_bounded_and_drops_no_text(name, monkeypatch):
-    sizes, match = [], legacy._match
-    monkeypatch.setattr(legacy, "_match", lambda text: sizes.append(len(text)) or match(text))
-    reason = f"cannot be read: {HOSTILE[name]} END"
-    chinese = translate(reason, "zh")
-    assert chinese.startswith("无法读取：")
-    assert chinese.endswith(reason[1000:] or f"{HOSTILE[name]} END")
-    assert len(sizes) <= 100
-    sizes.clear()
-    journal = events(failure(reason=reason), ev.StateChanged(state="failed", reason=f"paused; {reason}"))
-    assert "状态：已失败：已暂停" in story(journal, "zh")[1]
-    assert len(sizes) <= 100 * len(journal)
-    assert max(sizes) <= 1000
-
-
-def test_known_clauses_around_25_unknown_ones_are_translated():
-    middle = HOSTILE["25 clauses"]
-    assert (
-        translate(f"paused by li; {middle}; there is no checkpoint", "zh")
-        == f"被 li 暂停；{middle}；还没有检查点"
-    )
-
-
-def test_a_long_old_failure_is_kept_whole_where_it_is_quoted():
-    what = "failed with exit code 1: " + "x; " * 5000
-    old = failure(reason=f"rank 1 on n1 {what}", limits={"what": what, "phase": "forward"})
-    quoted = translate(f"training was refused: {old.reason}", "zh", failures_in_chinese([old]))
-    assert quoted.startswith("训练程序拒绝启动：")
-    assert quoted.count("x") >= 5000
-
-
-def test_a_new_message_translates_the_old_failure_that_it_quotes():
-    old = failure(verdict="node-lost", reason="lost n1: its agent is dead", limits={"dead": True})
-    waiting = Message("policy.backoff", reason=old.reason)
-    assert (
-        translate(waiting, "zh", failures_of(history(old)))
-        == "重启前先等待：节点 n1 的代理进程已死，第 7 步之后"
-    )
+def test_a_reason_without_a_code_is_shown_as_stored_within_the_chinese_sentence():
+    journal = JournalReader(RELEASED / "journal.jsonl").new()
+    [old] = [event.body.reason for event in journal if type(event.body) is ev.Judged]
+    assert not code_of(old)
+    assert any(old in line for line in story(journal, "zh"))
+    assert localize(Message("policy.backoff", reason=old), "zh") == f"重启前先等待：{old}"
 
 
 def test_replay_of_a_released_journal_ignores_rewording():
@@ -148,4 +103,4 @@ def test_a_recorded_crash_is_fully_described_in_chinese():
         "前向",
         f"第 {recorded.step} 步",
     ):
-        assert fact in translate(recorded.reason, "zh")
+        assert fact in localize(recorded.reason, "zh")
