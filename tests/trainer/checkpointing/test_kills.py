@@ -35,7 +35,7 @@ if os.environ["RANK"] == "{rank}":
 TAKE, WRITE, BYTES = (
     "ciuic.trainer.checkpointing.host_copy:HostCopies.take",
     "ciuic.trainer.checkpointing.writer:write_shard",
-    "ciuic.trainer.checkpointing.commit:ShardFile.write",
+    "ciuic.formats.checkpoints.shards:ShardFile.write",
 )
 PUBLISH, PRUNE, REMOVE = (
     "ciuic.formats.checkpoints.manifest:publish",
