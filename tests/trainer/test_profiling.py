@@ -76,7 +76,7 @@ def test_perfetto_opens_the_trace_and_finds_the_regions_of_the_table_in_it(train
     assert attentions >= 3 * 2 * 2, "two layers, two micro-batches, three steps"
     found = {name.removeprefix("ciuic."): (count, length / 1e9 / 3) for name, count, length in rows}
     regions = {item.name: item.seconds for item in profile.timing.regions if item.name != "rest"}
-    assert set(found) == set(regions)
+    assert set(found) - {"other"} == set(regions)  # the table adds that region to the rest
     for name, seconds in regions.items():
         # A region that reaches over the end of the last step counts in the table only up to there.
         assert found[name][1] >= seconds - 1e-6, name

@@ -1,7 +1,9 @@
 """Turns the simulated CUDA device on for this process and its forks. See ../README.md."""
 
 import functools
+import sys
 import threading
+from types import SimpleNamespace
 
 import torch
 
@@ -11,6 +13,7 @@ from tests.gpu.simulated.dispatch import DeviceRules
 
 def install():
     torch.compiler.set_stance("force_eager")  # the compiler would ask the real driver
+    _without_deepspeeds_triton_kernels()
     _profile_the_host_only()
     runtime.install()
     tensors.install()
@@ -19,6 +22,12 @@ def install():
     collectives.install()
     DeviceRules().__enter__()
     _follow_threads()
+
+
+def _without_deepspeeds_triton_kernels():
+    """They need the real driver. DeepSpeed then does the same work with torch's operators."""
+    absent = SimpleNamespace(_TRITON_AVAILABLE=False, is_triton_available=lambda: False, triton=None, tl=None)
+    sys.modules["deepspeed.ops.triton_ops._triton"] = absent
 
 
 def _profile_the_host_only():

@@ -133,7 +133,7 @@ def test_fit_names_the_largest_that_a_limit_of_memory_allows(bench, corpus, tmp_
                 "-P",
                 "-m",
                 "ciuic",
-                "ciuic.trainer",
+                "trainer",
                 "fit",
                 run.run.config,
                 "--memory-gib",
