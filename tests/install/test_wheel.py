@@ -73,6 +73,12 @@ def test_mypy_finds_the_types_of_the_api(installed, tmp_path, installation):
         sys.executable, "-Pm", "mypy", "--strict", "--python-executable", python, "use.py", cwd=tmp_path
     )
     assert "ciuic.config.sections.job.Job" in done.stdout
+    (tmp_path / "use.py").write_text("from ciuic_progress import StopFlag\nreveal_type(StopFlag.listen())\n")
+    options = ("--follow-untyped-imports", "--python-executable", python)  # a single module has no py.typed
+    assert (
+        "ciuic_progress.StopFlag"
+        in run(sys.executable, "-Pm", "mypy", *options, "use.py", cwd=tmp_path).stdout
+    )
 
 
 @pytest.mark.train

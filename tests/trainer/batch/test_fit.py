@@ -122,9 +122,10 @@ def test_a_trial_says_that_there_was_no_room(bench, ranks):
 @pytest.mark.slow
 @pytest.mark.timeout(960)  # each trial imports torch and trains two steps
 def test_fit_names_the_largest_that_a_limit_of_memory_allows(bench, corpus, tmp_path):
-    """0.75 GiB for one rank: one sample of 1,024 tokens fits, 64 do not."""
+    """With 0.15 GiB more than one sample of 1,024 tokens takes, 64 do not fit."""
     batch = {"global_batch_size": 1, "micro_batch_size": 1, "sequence_length": 1024}
     run = bench("fit", world_size=1, batch=batch)
+    least = try_size(run.run.config, configuration.read_resolved(run.run.config), 1, 0).peak
 
     def fit(*options):
         return subprocess.run(
@@ -137,7 +138,7 @@ def test_fit_names_the_largest_that_a_limit_of_memory_allows(bench, corpus, tmp_
                 "fit",
                 run.run.config,
                 "--memory-gib",
-                "0.75",
+                f"{least / 2**30 + 0.15:.2f}",
                 *options,
             ],
             env={**os.environ, "XDG_CACHE_HOME": str(tmp_path)},
