@@ -8,7 +8,9 @@ from ciuic.trainer.optim.reduction import MAX_BUCKET, safe_overlap
 ZERO = {"stage": 2, "overlap_comm": True, "contiguous_gradients": True, "reduce_bucket_size": 100}
 NO_OVERLAP = {"overlap_comm": False}
 SHORT = {"run": {"steps": 1}, "data": {"evaluate_interval_steps": 0}}
-UNPROTECTED = "import ciuic.trainer.engine; ciuic.trainer.engine.safe_overlap = lambda *_, **__: {}"
+RAISED = (
+    "from ciuic.trainer import engine; engine.safe_overlap = lambda *_, **__: {'reduce_bucket_size': 8224}"
+)
 # Prints the data type of each sum over ranks that is larger than a few scalars.
 SUMS = """
 from deepspeed.comm.torch import TorchBackend
@@ -32,13 +34,8 @@ def slow(*values):
 @pytest.mark.parametrize(
     ("zero", "sizes", "changes"),
     [
-        ({}, [8, 100], {}),
-        ({}, [8, 101], {"reduce_bucket_size": 101}),
-        ({"reduce_bucket_size": 5e8}, [MAX_BUCKET], {}),
-        ({}, [MAX_BUCKET + 1], NO_OVERLAP),
-        ({"reduce_bucket_size": 2 * MAX_BUCKET}, [MAX_BUCKET + 1], {}),
-        (NO_OVERLAP, [101], {}),
-        ({"contiguous_gradients": False}, [101], {}),
+        ({}, [8, MAX_BUCKET + 1], {}),
+        (NO_OVERLAP | {"stage": 3}, [8, 101], {}),
         ({"stage": 1}, [8], NO_OVERLAP),
         # Of 16 ranks, the last one has nothing of 120 elements, and something of 121.
         ({"stage": 3}, [121, 10**10], {}),
@@ -112,13 +109,11 @@ def test_no_gradient_is_freed_while_the_reduction_stream_needs_it(gpu_bench, zer
 
 @pytest.mark.train
 @pytest.mark.slow
-def test_a_run_that_was_saved_with_the_unsafe_bucket_resumes(gpu_bench):
-    """Also fails once DeepSpeed protects these gradients itself."""
+def test_a_run_that_was_saved_with_a_raised_bucket_resumes(gpu_bench):
+    """Release f7408943 raised the bucket of ZeRO 2 to the largest parameter."""
     sections = {"run": {"steps": 4}, "checkpoint": {"interval_steps": 2}}
     run = small_bucket(gpu_bench, "run", {}, {}, **sections)
-    run.train(CIUIC_TEST_BEFORE=UNPROTECTED)
-    expected, hazards = run.losses(), run.trace().count("hazard")
-    assert hazards
-    assert "reduce_bucket_size is 8224 instead of 500" in run.train(CIUIC_MAX_STEP="2").text()
+    run.train(CIUIC_TEST_BEFORE=RAISED)
+    expected = run.losses()
+    run.train(CIUIC_MAX_STEP="2")
     assert [step["loss"] for step in run.steps(2)] == expected[2:]
-    assert run.trace().count("hazard") <= hazards

@@ -10,7 +10,7 @@ from ciuic.config.memory.gathering import gathered, stage_3_setting
 
 _FP64 = 8
 _FP32_NAMES = ("fp32", "float32", "float", "torch.float32")
-_DEEPSPEED_BUCKET = 500_000_000  # elements; also the most that the trainer raises a bucket to
+_DEEPSPEED_BUCKET = 500_000_000  # elements
 _MUON_AT_ONCE = 1 << 27  # elements that Muon puts together and orthogonalizes at a time
 _NOT_MODELLED = {
     "zero_optimization": ("zero_quantized_weights", "zero_quantized_gradients", "leaf_module"),
@@ -65,18 +65,11 @@ class Zero:
             and self._accumulated == FP32
             and not self._offloaded
         )
-        self.bucket, self._overlap = self._reduction_settings()
+        self.bucket = float(self._zero.get("reduce_bucket_size", config.deepspeed.reduce_bucket_size))
+        self._overlap = self.stage == 2 and bool(self._zero.get("overlap_comm", self._ranks > 1))
 
     def _shard_of(self, block: Block) -> float:
         return sum(block.weights) * block.shared_by / (self._ranks if self.stage else 1)
-
-    def _reduction_settings(self) -> tuple[float, bool]:
-        """As the trainer sets them: under stage 2, overlap needs a bucket that holds the largest parameter."""
-        bucket = float(self._zero.get("reduce_bucket_size", self._config.deepspeed.reduce_bucket_size))
-        overlap = self.stage == 2 and bool(self._zero.get("overlap_comm", self._ranks > 1))
-        if not self._zero.get("contiguous_gradients", True) or not overlap or max(self._sizes) <= bucket:
-            return bucket, overlap
-        return (max(self._sizes), True) if max(self._sizes) <= _DEEPSPEED_BUCKET else (bucket, False)
 
     def _moments(self) -> float:
         """Elements of optimizer state."""

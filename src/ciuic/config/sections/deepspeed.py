@@ -22,8 +22,7 @@ class DeepSpeed(Section):
     zero_stage: int = Field(default=2, ge=0, le=3)
     """ZeRO stage: 1 shards optimizer states, 2 also gradients, 3 also parameters. 0 shards nothing (fp32 only)."""
     reduce_bucket_size: int = Field(default=50_000_000, ge=1)
-    """Elements reduced at once: smaller needs less memory, larger fewer messages (DeepSpeed: 500 million). ZeRO 2
-    raises it to the largest parameter while communication overlaps the backward pass."""
+    """Elements reduced at once: smaller needs less memory, larger fewer messages (DeepSpeed: 500 million)."""
     expert_parallel: int = Field(default=1, ge=1)
     """Expert parallel size (DeepSpeed's AutoEP): routed experts are sharded across this many ranks. Useful when a
     layer's experts do not fit on one device or ZeRO 3 is dominated by gathering them; for small models the

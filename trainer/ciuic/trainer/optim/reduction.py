@@ -21,18 +21,16 @@ def communication_dtype(settings: Mapping[str, Any]) -> dict[str, str]:
 def safe_overlap(zero: Mapping[str, Any], sizes: Collection[int], *, ranks: int) -> dict[str, Any]:
     """Changes to `zero_optimization` after which no gradient is freed while the reduction stream may still read it.
 
-    With overlap, a gradient that is not copied into the bucket is read in place on that stream. DeepSpeed does not
-    always tell the allocator, which can then hand the memory to the backward pass. `sizes`: of this rank's parameters.
+    With overlap, a gradient that is not copied into the bucket is read in place on that stream. ZeRO 3 does not tell
+    the allocator so on a rank whose shard is empty, and the backward pass can then get that memory.
+    `sizes`: of this rank's parameters.
     """
     if zero["stage"] < 2:  # no overlap here, but a run can be resumed with a lower stage than its JSON had
         return {"overlap_comm": False}
-    if not zero["overlap_comm"]:
+    if zero["stage"] == 2 or not zero["overlap_comm"]:
         return {}
     contiguous = zero["contiguous_gradients"]
-    if zero["stage"] == 2:  # without a contiguous bucket, DeepSpeed keeps each gradient until it is reduced
-        exposed = list(sizes) if contiguous else []
-    else:  # unprotected only on a rank whose shard of the parameter is empty
-        exposed = [size for size in sizes if math.ceil(size / ranks) * (ranks - 1) >= size]
+    exposed = [size for size in sizes if math.ceil(size / ranks) * (ranks - 1) >= size]
     largest = max(exposed, default=0)
     if not largest or (contiguous and largest <= float(zero["reduce_bucket_size"])):
         return {}
