@@ -16,7 +16,6 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from transformers.models.deepseek_v2.configuration_deepseek_v2 import DeepseekV2Config
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
-import ciuic.trainer.export
 from ciuic import config as configuration
 from ciuic.config.pretrained import shape_in
 from ciuic.config.sections.model import Model
@@ -169,7 +168,7 @@ def test_an_export_that_is_killed_at_any_call_is_whole_or_does_not_exist(bench, 
         threads=False,
         kinds=kinds,
     )
-    monkeypatch.setattr(ciuic.trainer.export, "write_weights", partial(write_weights, shard_bytes=25_000))
+    monkeypatch.setattr("ciuic.trainer.export.write_weights", partial(write_weights, shard_bytes=25_000))
     kills = tmp_path / "kills"
     kills.mkdir()
     whole = []
