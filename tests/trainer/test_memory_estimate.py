@@ -124,6 +124,7 @@ def run_of(gpu_bench, folder, sections):
     return gpu_bench(**sections)
 
 
+@pytest.mark.timeout(900)  # for the twelve layers of deep-v32
 @pytest.mark.parametrize("name", cases(CASES, default=["mixed-mtp"]))
 def test_the_estimate_is_within_a_fifth_of_the_peak(gpu_bench, tmp_path, name):
     run = run_of(gpu_bench, tmp_path, CASES[name])
