@@ -38,7 +38,8 @@ def client(tmp_path, monkeypatch):
             try:
                 result = call(path, *arguments, **options)
             except FileNotFoundError:
-                missing.add(next(item for item in chain if not os.access(item, os.F_OK)))
+                # Another thread may have created it since.
+                missing.add(next((item for item in chain if not os.access(item, os.F_OK)), chain[-1]))
                 raise
             missing.difference_update({item for item in missing if lists and item.parent == Path(path)})
             return result

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 
-from ciuic_hook.shared.training import retry
-
 VARIABLE = "CIUIC_WARM"  # which processes get a rank proxy
 ANY, DIRECT = "any", "direct"  # DIRECT: only the agent's own commands, and ranks below a launcher
 KEEPER, WITNESS, TEMPLATE = HELPERS = ("ciuic-keeper", "ciuic-signals", "ciuic-template")  # process names
@@ -13,8 +11,11 @@ HOLD, START, RELEASE = "hold", "start", "release"
 # The variables whose values differ between generations, or hold the generation's directory.
 CHANGING = frozenset(
     f"CIUIC_{name}"
-    for name in ("GENERATION", "RANKS", "CHECKPOINT", "MIN_STEP", "MAX_STEP", "SKIP_WINDOWS", "DISK_ONLY")
-) | {*retry.VARIABLES, "SLURM_RESTART_COUNT"}
+    for name in (
+        *("GENERATION", "RANKS", "CHECKPOINT", "MIN_STEP", "MAX_STEP", "SKIP_WINDOWS", "DISK_ONLY"),
+        *("FAILED_STEP", "SUSPECT_STEP", "SKIP_STEPS", "TRAINED_S", "FAULTS"),  # of `Retry`
+    )
+) | {"SLURM_RESTART_COUNT"}
 
 
 def order_path(folder: str, keeper: int) -> str:

@@ -6,7 +6,7 @@ import json
 import os
 from typing import Any, NamedTuple
 
-VARIABLES = (
+_VARIABLES = (
     "CIUIC_FAILED_STEP",
     "CIUIC_SUSPECT_STEP",
     "CIUIC_SKIP_STEPS",
@@ -32,10 +32,10 @@ class Retry(NamedTuple):
 
     @classmethod
     def from_environment(cls) -> Retry:
-        return cls(*(json.loads(os.getenv(name) or "0") or unset for name, unset in zip(VARIABLES, cls())))
+        return cls(*(json.loads(os.getenv(name) or "0") or unset for name, unset in zip(_VARIABLES, cls())))
 
     def variables(self) -> dict[str, str]:
-        return {name: json.dumps(value) for name, value in zip(VARIABLES, self) if value}
+        return {name: json.dumps(value) for name, value in zip(_VARIABLES, self) if value}
 
     def approaches(self, step: int) -> bool:
         """Whether a snapshot is due after this step. The rank that failed may have been one step ahead."""
