@@ -76,3 +76,9 @@ def test_a_removed_or_unwritable_file_is_no_error(path):
 
 def test_a_first_loss_that_was_not_finite_is_not_compared():
     assert differences({LOSS: [float("nan")]}, {LOSS: [1.0]}, 1e-3) == ()
+
+
+def test_a_rate_that_stood_still_after_nan_is_no_difference():
+    again = {BATCH: [1.0], RATE: [0.1], LOSS: [2.0]}
+    assert differences(again | {RATE: [0.2]}, again, 1e-3) == (RATE,)
+    assert differences(again | {RATE: [0.2], LOSS: [float("nan")]}, again, 1e-3) == ()

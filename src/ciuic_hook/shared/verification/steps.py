@@ -106,6 +106,8 @@ def differences(first: _Values, again: _Values, tolerance: float) -> tuple[str, 
             for old, new in zip(first[kind], again[kind])
         )
 
+    if not all(map(math.isfinite, first.get(LOSS, ()))):
+        return ()  # no reference: after NaN, DeepSpeed skips updates, and its schedule stands still
     limits = {BATCH: (1e-5, 0.0), RATE: (1e-6, 0.0), LOSS: (tolerance, _LOSS_FLOOR)}
     if any(first.get(LOSS, ())) and equal(LOSS, 1e-6):
         del limits[BATCH]
