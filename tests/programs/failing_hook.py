@@ -29,7 +29,7 @@ ORDERING = {
         for name in ("between_steps", "_begin", "_vote", "_collect", "_guarded", "close")
     ),
     *("Ranks.highest", "Ranks._carried", "_before_optimizer_step", "SnapshotWriter.finish_copy"),
-    *("SnapshotWriter._guard", "attempt", "outlives_run", "is_compiling", "Background._run"),
+    *("SnapshotWriter._guard", "attempt", "marked", "outlives_run", "is_compiling", "Background._run"),
     *(
         "guarded",
         "waiting.<locals>.collective",
