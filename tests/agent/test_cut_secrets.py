@@ -11,7 +11,7 @@ from ciuic.agent.workers.output import NodeLog, WorkerOutput
 from ciuic.formats.layout import RunDir
 from ciuic.formats.spool import Redirection
 from ciuic.slurm.sbatch import job_output
-from ciuic.system.masking import mask_lines, masker
+from ciuic.system.masking import first_words, mask_lines, masker
 from tests.waiting import wait_for
 
 SECRET = "first-half-0123-second-half-4567"
@@ -100,7 +100,7 @@ def test_the_last_words_of_a_helper_are_cut_before_a_secret():
     child = Child([sys.executable, "-S", "-c", f"raise SystemExit({words + SECRET!r})"], errors=True)
     wait_for(lambda: child.reports() or "abc" in child.last_words, what="its last words")
     child.end()
-    assert child.last_words == words
+    assert child.last_words == f"{words} … (cut)"
 
 
 def test_the_end_of_a_jobs_output_begins_with_a_whole_line(tmp_path):
@@ -108,3 +108,14 @@ def test_the_end_of_a_jobs_output_begins_with_a_whole_line(tmp_path):
     place.submission.mkdir(parents=True)
     (place.submission / "7_0_log.out").write_text(SECRET + "\nlast".rjust(job_output._TAIL - 16, "."))
     assert job_output.launch_lines(place) == ["last"]
+
+
+def test_a_cut_leaves_no_word_of_a_passphrase():
+    phrase = "first-half, second-half and the end"
+    text = first_words(f"login with {phrase}" + "." * 50, 47)
+    assert masker({"DB_PASSWORD": phrase})(text) == "login with *** … (cut)"
+
+
+def test_a_private_key_is_masked_without_its_first_line():
+    lines = ["step 3: loss 2.5", "QUJD" * 16, "REVG" * 16, "-----END " + "PRIVATE KEY-----"]
+    assert mask_lines(lines, MASK) == [lines[0], "***", "***", lines[-1]]

@@ -78,6 +78,9 @@ _PUBLIC_NAME = re.compile(
 )
 _SHORTEST = 8
 _CACHED_LENGTH = 1000
+_CUT = " … (cut)"
+_KEY_END = re.compile(r"-----END[ A-Z]{0,24}PRIVATE KEY-----")
+_KEY_CHARACTERS = string.ascii_letters + string.digits + "+/=\r\n"
 _WORD_CHARACTERS = string.ascii_letters + string.digits + re.sub("[\"',]", "", string.punctuation)
 
 
@@ -130,10 +133,13 @@ def masker(environment: Mapping[str, str], exported: Collection[str] = ()) -> Ca
     }
     forms = {form for value in values for form in _printed_forms(value)}
     ordered = sorted(forms, key=len, reverse=True)
+    starts = {form[: end + 1] for form in forms for end, it in enumerate(form) if it not in _WORD_CHARACTERS}
 
     def mask_all(text: str) -> str:
         for form in ordered:
             text = text.replace(form, MASK)
+        for start in sorted(starts, key=len, reverse=True) if _CUT in text else ():
+            text = text.replace(start + _CUT, MASK + _CUT)
         return mask(text)
 
     return mask_all
@@ -153,14 +159,17 @@ def mask_lines(lines: Sequence[str], edit: Callable[[str], str]) -> list[str]:
     return list(lines) if masked == joined else masked.split("\n")
 
 
-def without_last_word(text: str) -> str:
-    """For a text that was cut before masking: its last word may be part of a credential, which `mask` would miss."""
-    return text.rstrip(_WORD_CHARACTERS)
+def marked_cut(text: str) -> str:
+    """For a text that was cut before masking: its last word may be part of a credential, which `mask` would miss.
+
+    The mark lets `masker` recognize the earlier words of one.
+    """
+    return text.rstrip(_WORD_CHARACTERS) + _CUT
 
 
 def first_words(text: str, limit: int) -> str:
     """At most `limit` characters of a text that is masked later."""
-    return text if len(text) <= limit else without_last_word(text[:limit])
+    return text if len(text) <= limit else marked_cut(text[: limit - len(_CUT)])
 
 
 def _spans(text: str) -> Iterator[Span]:
@@ -180,6 +189,10 @@ def _spans(text: str) -> Iterator[Span]:
                 yield match.span(1)
     for match in _PRIVATE_KEY.finditer(plain):
         yield from (line.span() for line in _KEY_LINE.finditer(plain, *match.span(1)))
+    for match in _KEY_END.finditer(plain):  # its first line may have been skipped
+        before = plain[max(0, match.start() - 16384) : match.start()]
+        start = match.start() - len(before) + len(before.rstrip(_KEY_CHARACTERS))
+        yield from (line.span() for line in _KEY_LINE.finditer(plain, start, match.start()))
 
 
 def _assignments(text: str, plain: str, lower: str) -> Iterator[Span]:

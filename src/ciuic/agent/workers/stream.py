@@ -7,11 +7,10 @@ import re
 import stat
 from pathlib import Path
 
-from ciuic.system.masking import without_last_word
+from ciuic.system.masking import marked_cut
 
 LONGEST_LINE = 64 * 1024
 AT_ONCE = 1024 * 1024  # of one stream per poll, so that a loud one does not keep the loop
-_CUT = " … (cut)"
 _LINE_BREAK = re.compile(rb"\r\n?|\n")
 
 
@@ -60,7 +59,7 @@ class LineSplitter:
 def _shown(line: bytes) -> str:
     visible = line.rstrip(b"\r").rsplit(b"\r", 1)[-1]
     if len(visible) > LONGEST_LINE:
-        return without_last_word(visible[:LONGEST_LINE].decode(errors="replace")) + _CUT
+        return marked_cut(visible[:LONGEST_LINE].decode(errors="replace"))
     return visible.decode(errors="replace").replace("\0", "\ufffd")
 
 
