@@ -119,3 +119,7 @@ def test_a_cut_leaves_no_word_of_a_passphrase():
 def test_a_private_key_is_masked_without_its_first_line():
     lines = ["step 3: loss 2.5", "QUJD" * 16, "REVG" * 16, "-----END " + "PRIVATE KEY-----"]
     assert mask_lines(lines, MASK) == [lines[0], "***", "***", lines[-1]]
+
+
+def test_a_line_of_a_private_key_is_masked_alone_but_no_digest():
+    assert mask_lines(["a2V5" * 16, "0f" * 32], MASK) == ["***", "0f" * 32]
