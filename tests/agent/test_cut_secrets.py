@@ -122,4 +122,5 @@ def test_a_private_key_is_masked_without_its_first_line():
 
 
 def test_a_line_of_a_private_key_is_masked_alone_but_no_digest():
-    assert mask_lines(["a2V5" * 16, "0f" * 32], MASK) == ["***", "0f" * 32]
+    others = ["0f" * 32, "/Data" * 13]
+    assert mask_lines(["a2V5" * 16, "a2V5Q" * 14, *others], MASK) == ["***", "***", *others]

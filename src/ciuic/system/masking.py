@@ -80,8 +80,8 @@ _SHORTEST = 8
 _CACHED_LENGTH = 1000
 _CUT = " … (cut)"
 _KEY_END = re.compile(r"-----END[ A-Z]{0,24}PRIVATE KEY-----")
-# A full line of a key, which may arrive without the first and the last one. Both cases: a digest has only one.
-_KEY_BODY = re.compile(r"\n(?=[A-Za-z0-9+/]{64,76}\r?$)(?=.*[a-z])(?=.*[A-Z])(\S+)", re.MULTILINE)
+# A full line of a PEM or OpenSSH key, which may arrive alone. It has both cases, unlike a digest.
+_KEY_BODY = re.compile(r"\n([A-Za-z0-9+/]{64}(?:[A-Za-z0-9+/]{6})?)(?=\r?$)", re.MULTILINE)
 _KEY_CHARACTERS = string.ascii_letters + string.digits + "+/=\r\n"
 _WORD_CHARACTERS = string.ascii_letters + string.digits + re.sub("[\"',]", "", string.punctuation)
 
@@ -189,9 +189,16 @@ def _spans(text: str) -> Iterator[Span]:
         for pattern in patterns:
             for match in pattern.finditer(searched):
                 yield match.span(1)
+    yield from _key_lines(plain)
+
+
+def _key_lines(plain: str) -> Iterator[Span]:
+    """The lines of private keys, of which the text may hold only a part."""
     for match in _PRIVATE_KEY.finditer(plain):
         yield from (line.span() for line in _KEY_LINE.finditer(plain, *match.span(1)))
-    yield from ((match.start(1) - 1, match.end(1) - 1) for match in _KEY_BODY.finditer(f"\n{plain}"))
+    for match in _KEY_BODY.finditer(f"\n{plain}"):
+        if match[1] not in {match[1].lower(), match[1].upper()}:
+            yield match.start(1) - 1, match.end(1) - 1
     for match in _KEY_END.finditer(plain):  # its first line may have been skipped
         before = plain[max(0, match.start() - 16384) : match.start()]
         start = match.start() - len(before) + len(before.rstrip(_KEY_CHARACTERS))
