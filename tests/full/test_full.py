@@ -1,12 +1,14 @@
 """The partition into shards, and the runner on a small project."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.full import environments, run
-from tests.full.shards import SHARDS, collects, shard_of, suites_of
+from tests.full.shards import RUNNERS, SHARDS, collects, shard_of, suites_of
 
 ROOT = Path(__file__).parents[2]
 FILES = [str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")]
@@ -38,6 +40,13 @@ def test_no_test_uses_a_fixture_that_is_gone(collected):
         if name != "request" and name not in item._fixtureinfo.name2fixturedefs
     ]
     assert not missing
+
+
+@pytest.mark.parametrize("folder", ["full", *RUNNERS.values()])
+def test_a_runner_starts_as_the_makefile_calls_it(folder):
+    command = [sys.executable, "-P", f"tests/{folder}/run.py", "--help"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.stdout.startswith("usage:"), done.stderr
 
 
 def test_every_prefix_takes_a_file_and_is_listed_once():

@@ -13,12 +13,11 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from tests.sources import ROOTS
-
 CHECKOUT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(CHECKOUT))  # run by hand, with -P
 
 from tests.cluster.site.build import CONTAINED, Cache, SiteError, require  # noqa: E402
+from tests.sources import ROOTS  # noqa: E402
 
 CACHE = Path(os.environ.get("SITE_CACHE") or CHECKOUT / "build" / "site")
 FUSE = Path("/dev/fuse")
