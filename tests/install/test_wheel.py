@@ -58,7 +58,7 @@ def test_the_wheel_holds_every_file_of_the_packages_under_three_names(wheel):
         packed = set(map(Path, archive.namelist()))
     code = {path for path in packed if not path.parts[0].endswith((".dist-info", ".data"))}
     assert code == {path for path in files if path.parts[0].startswith("ciuic")}
-    assert {path.parts[0] for path in code} == {"ciuic", "ciuic_hook", "ciuic_progress.py"}
+    assert {Path(path.parts[0]).stem for path in code} == {"ciuic", "ciuic_hook", "ciuic_progress"}
     assert {path.name for path in files - code} - {"README.md"} <= {path.name for path in packed - code}
 
 
@@ -66,19 +66,15 @@ def test_the_wheel_holds_every_file_of_the_packages_under_three_names(wheel):
 @pytest.mark.parametrize("installation", ["wheel", "editable"])
 def test_mypy_finds_the_types_of_the_api(installed, tmp_path, installation):
     (tmp_path / "use.py").write_text(
-        "from pathlib import Path\nfrom ciuic.api import load\nreveal_type(load(Path()).job)\n"
+        "from pathlib import Path\nfrom ciuic.api import load\nfrom ciuic_progress import StopFlag\n"
+        "reveal_type(load(Path()).job)\nreveal_type(StopFlag.listen())\n"
     )
     python = installed.python if installation == "wheel" else sys.executable
     done = run(
         sys.executable, "-Pm", "mypy", "--strict", "--python-executable", python, "use.py", cwd=tmp_path
     )
     assert "ciuic.config.sections.job.Job" in done.stdout
-    (tmp_path / "use.py").write_text("from ciuic_progress import StopFlag\nreveal_type(StopFlag.listen())\n")
-    options = ("--follow-untyped-imports", "--python-executable", python)  # a single module has no py.typed
-    assert (
-        "ciuic_progress.StopFlag"
-        in run(sys.executable, "-Pm", "mypy", *options, "use.py", cwd=tmp_path).stdout
-    )
+    assert "ciuic_progress.StopFlag" in done.stdout
 
 
 @pytest.mark.train
