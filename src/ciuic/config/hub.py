@@ -25,12 +25,8 @@ _MODELSCOPE = "modelscope:"
 _NO_XET = "HF_HUB_DISABLE_XET"
 _NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}(@\w[\w./-]{0,95})?", re.ASCII)
 _SNAPSHOT = re.compile(r"(?P<cache>.*)/models--(?P<repository>[^/]+)/snapshots/[0-9a-f]{40}")
-_SMALL_FILES = (
-    CONFIG,
-    GENERATION_CONFIG,
-    *TOKENIZER_FILES,
-    *(f"{name}.index.json" for name in WEIGHT_FORMATS),
-)
+_SETTINGS_FILES = (CONFIG, GENERATION_CONFIG, *TOKENIZER_FILES)
+_SMALL_FILES = (*_SETTINGS_FILES, *(f"{name}.index.json" for name in WEIGHT_FORMATS))
 
 
 class HubError(ValueError):
@@ -91,6 +87,7 @@ def fetch_weights(folder: Path) -> None:
             if modelscope:
                 _modelscope.download(folder, names, progress=True)
             else:
+                _check_hub(repository, folder.name)
                 _download(repository, folder.name, names, cache=found["cache"], progress=True)
         except Exception as error:  # the client's transports share no base class for their errors
             why = _advice(error, modelscope=modelscope)
@@ -115,33 +112,41 @@ def _modelscope_snapshot(name: str) -> Path:
 
 
 def _snapshot(repository: str, revision: str) -> Path:
-    import huggingface_hub as client  # noqa: PLC0415 - slow, and most commands need no hub
+    """Only a hub that does not answer is replaced by the cache. Part of a tokenizer would give other tokens."""
+    from huggingface_hub import snapshot_download  # noqa: PLC0415 - slow, and most commands need no hub
 
     try:
+        try:
+            _check_hub(repository, revision)
+        except Exception:  # as in fetch_weights
+            with suppress(OSError, ValueError):  # not in the cache, or only in part
+                cached = partial(snapshot_download, repository, revision=revision, local_files_only=True)
+                return Path(cached(allow_patterns=list(_SETTINGS_FILES)))
+            raise
         return _download(repository, revision, _SMALL_FILES, cache=None, progress=False)
-    except Exception as error:  # as in fetch_weights
-        cached = None
-        with suppress(OSError, ValueError):
-            cached = client.try_to_load_from_cache(repository, CONFIG, revision=revision)
-        if isinstance(cached, str):
-            return Path(cached).parent
+    except Exception as error:
         raise HubError(Message("models.fetch_failed", name=repository, why=_advice(error))) from error
+
+
+def _check_hub(repository: str, revision: str) -> None:
+    """A download's own first request has no timeout, and a firewall may drop packets silently."""
+    from huggingface_hub import HfApi, constants  # noqa: PLC0415
+
+    if constants.HF_HUB_OFFLINE:  # older clients would send the request anyway
+        raise ConnectionError
+    HfApi().model_info(repository, revision=revision, timeout=constants.HF_HUB_ETAG_TIMEOUT)
 
 
 def _download(
     repository: str, revision: str, names: Sequence[str], *, cache: str | None, progress: bool
 ) -> Path:
-    from huggingface_hub import HfApi, constants, snapshot_download  # noqa: PLC0415
+    from huggingface_hub import constants, snapshot_download  # noqa: PLC0415
     from huggingface_hub.utils.tqdm import (  # noqa: PLC0415
         are_progress_bars_disabled,
         disable_progress_bars,
         enable_progress_bars,
     )
 
-    if constants.HF_HUB_OFFLINE:  # older clients would send the next request anyway
-        raise ConnectionError
-    # The download's own first request has no timeout, and a firewall may drop packets silently.
-    HfApi().model_info(repository, revision=revision, timeout=constants.HF_HUB_ETAG_TIMEOUT)
     fetch = partial(
         snapshot_download, repository, revision=revision, allow_patterns=list(names), cache_dir=cache
     )

@@ -31,6 +31,9 @@ class Handler(BaseHTTPRequestHandler):
             self.server.xet_requests += 1
             self.send_error(404)
             return
+        if file == [self.server.refused]:
+            self.send_error(403)
+            return
         commit = list(self.server.commits)[-1] if revision == "main" else revision
         files = self.server.commits[commit]
         tree = [
@@ -73,6 +76,7 @@ def server(tmp_path, monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.commits = {FIRST: files | {"pytorch_model.bin": b"older", "modeling.py": b"code"}}
         server.status = server.xet_requests = 0
+        server.refused = None
         address = f"http://127.0.0.1:{server.server_port}"
         settings = {
             "HUGGINGFACE_CO_URL_TEMPLATE": constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(
@@ -142,6 +146,16 @@ def test_the_cache_serves_when_the_hub_is_down(server, tmp_path):
     folder = hub.resolve(NAME, weights=True)
     server.status = 503
     assert hub.resolve(NAME, weights=True) == folder
+
+
+def test_part_of_a_tokenizer_is_never_used(server):
+    server.refused = "tokenizer_config.json"
+    for status in (0, 503):
+        server.status = status
+        with pytest.raises(hub.HubError, match="cannot be fetched"):
+            hub.resolve(NAME, weights=False)
+    server.refused, server.status = None, 0
+    assert (hub.resolve(NAME, weights=False) / "tokenizer_config.json").exists()
 
 
 def test_a_failed_download_creates_no_run(server, tmp_path, monkeypatch):
