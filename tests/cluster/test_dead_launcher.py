@@ -109,7 +109,9 @@ def test_a_pause_ends_without_a_save_if_the_launcher_with_the_store_dies(cluster
         SCRIPT.format(python=sys.executable, port=free_ports(1)[0])
     )
     before, signalled, after = harness.gate(2), harness.gate(2, "end"), harness.gate(3)
-    run = harness.submit(script, "job.executor=slurm", "monitor.hang_floor_s=300")
+    run = harness.submit(
+        script, "job.executor=slurm", "monitor.hang_floor_s=300", "checkpoint.memory_interval_steps=1"
+    )
     harness.supervise()
     run.wait_at(before, ranks=2)
     run.wait(lambda: run.history().saved_step == 2, "the checkpoint")
