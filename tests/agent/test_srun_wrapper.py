@@ -41,6 +41,12 @@ def test_steps_stay_off_spares(tmp_path: Path, line: str, expected: str) -> None
     assert passed(tmp_path, line) == expected
 
 
+@pytest.mark.parametrize("own", ["", "--mem=1G", "--mem-per-cpu 1G"])
+def test_a_step_shares_the_cores_and_the_memory_of_a_dead_one(tmp_path: Path, own: str) -> None:
+    (tmp_path / "nodes.json").write_text(json.dumps({"members": ["a"], "spares": ["s"], "overlap": True}))
+    assert passed(tmp_path, f"{own} train") == "--overlap --mem=0 --exclude=s train"
+
+
 def test_pyxis_keeps_our_bash_env_if_it_can(tmp_path: Path) -> None:
     line = "--container-image=a --container-env=A --no-container-mount-home bash run.sh"
     assert passed(tmp_path, line).endswith("mount-home --container-env=A,BASH_ENV bash run.sh")

@@ -127,7 +127,9 @@ def _on_members(options: _Options, folder: str) -> _Options:
             own = ",".join(word for line in file for word in line.partition("#")[0].split())
     others = [item for item in options if item[0] not in {"--relative", "--exclude"}]
     if nodes["overlap"] and not {"--exclusive", "--exact"} & set(given):  # such steps divide the GPUs
-        others.append(("--overlap", None))
+        # Slurm 24.11 shares a dead step's memory only with a step that asks for all of the job's.
+        others = [item for item in others if item[0] not in {"--mem", "--mem-per-cpu", "--mem-per-gpu"}]
+        others += [("--overlap", None), ("--mem", "0")]
     return [*others, ("--exclude", ",".join(filter(None, [own, *unused])))]
 
 
