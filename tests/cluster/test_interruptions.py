@@ -242,7 +242,9 @@ def test_a_job_without_agents_shows_its_output(field: Field, tmp_path: Path) -> 
     assert field.until_end(run) == "failed"
     for command in ("status", "explain", "logs"):
         assert "no loop device" in " ".join(field.ciuic(command, run.run_id).split()), command
-    assert "no loop device" in json.dumps([alert.text for alert in bodies(run, ev.AlertQueued)])
+    alerts = json.dumps([alert.text for alert in bodies(run, ev.AlertQueued)])
+    assert "its output ends with: container" in alerts
+    assert "no loop device" not in alerts  # it quotes only the phrases of the catalogue
 
 
 def test_a_failed_prolog_in_a_hidden_partition_is_no_cancel(site, field: Field) -> None:

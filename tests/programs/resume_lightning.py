@@ -28,6 +28,7 @@ class Regression(pl.LightningModule):
 
 
 if __name__ == "__main__":
+    torch.manual_seed(0)
     pl.Trainer(
         accelerator="cpu",
         strategy=sys.argv[2],

@@ -95,7 +95,7 @@ def test_snapshots_outlive_workers_servers_and_a_node_and_are_flushed_on_order(s
 
 @pytest.mark.slow
 def test_unattended_agents_flush_for_a_lost_node_before_they_leave(sealed):
-    trial = sealed(2, supervisor={"orphan_s": 10.0})
+    trial = sealed(2, supervisor={"orphan_s": 25.0})
     os.kill(trial.beat("0").pid, signal.SIGKILL)
     os.kill(wait_for(lambda: trial.worker(1)).pid, signal.SIGKILL)
     wait_for(lambda: trial.beat("1").done_code == 1, what=trial.log)

@@ -11,7 +11,7 @@ from tests.gpu.device import REPOSITORY, TRACE
 
 _PLUMBING = (
     "/tests/gpu/simulated/",
-    "/torch/",
+    "site-packages/torch/",
     "/deepspeed/comm/",
     "/deepspeed/accelerator/",
     "/contextlib.py",
