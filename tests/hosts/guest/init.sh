@@ -30,7 +30,7 @@ configure() {
 
   /mnt/python/bin/python -m venv --without-pip /opt/ciuic
   local packages=(/opt/ciuic/lib/python3.*/site-packages)
-  printf '%s\n' /mnt/checkout /mnt/venv/lib/python3.*/site-packages >"${packages[0]}/development.pth"
+  printf '%s\n' /mnt/checkout/{src,slurm,supervisor,trainer} /mnt/venv/lib/python3.*/site-packages >"${packages[0]}/development.pth"
   printf '#!/opt/ciuic/bin/python\nimport sys\nfrom ciuic.cli.main import main\nsys.exit(main())\n' >/opt/ciuic/bin/ciuic
   chmod 755 /opt/ciuic/bin/ciuic
   ln -s /mnt/venv/bin/{py-spy,ninja} /opt/ciuic/bin/
