@@ -81,7 +81,7 @@ def test_a_users_quota_is_announced_and_the_state_is_kept(hosts: Hosts, project:
     run = project.submit("job.sbatch")
 
     warned = run.until(Warned, seconds=START_S, topic="disk").body
-    assert warned.reason.startswith(f"the save at step 30 will fail: {project.path}/out has 0.001")
+    assert warned.reason.startswith(f"the save at step 30 will fail: {project.path}/out has 1.9 MB free")
     assert run.undisturbed()
     hosts.run("n1", f"systemctl stop {holder}")
     run.until(ev.StateChanged, seconds=START_S, state="failed")
